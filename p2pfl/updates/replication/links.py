@@ -310,7 +310,8 @@ class Links:
         self._admission.on_updates(sender, authors)
         # A neighbour that cannot call waits for the call that confirms them. With a window it does
         # not, and an early call would cost this node's next update a whole round trip.
-        if authors and not (message.calls or (link := self._gossip.links[sender]).window):
+        is_waiting = authors and node.peers.has_data(sender)  # a host has no update to make
+        if is_waiting and not (message.calls or (link := self._gossip.links[sender]).window):
             link.told = None
         if message.updates and node.status is not None:  # the page draws a link for it
             node.status.on_exchange(sender, SharedUpdates(payload))
