@@ -65,15 +65,17 @@ class MissedEnd:
         self._has_told &= is_alone or self.is_possible
         if self._has_told or self._sealing.ending:
             return
+        limit = f"for {self._sealing.terms.wait_s / 60:g} min"
         if self.is_possible and now - self._heard_at >= _SILENCE_S:
+            can_train = progress.has_half(member.present) and not member.seat.most
+            goes_on = "trains on" if can_train else f"waits {limit}"
             names = list_text(sorted(one.seat.name for one in away))
             self._tell(
-                f"this member cannot reach {names}, so the run may be over. If they have "
-                f"finished without it, {_FETCH}. Until they return, any model that this member "
-                "ends with is only its own copy"
+                f"this member cannot reach {names}, so the run may be over. If they have ended the "
+                f"run already, {_FETCH}. Otherwise this member {goes_on}, and any model that it "
+                "ends with before they return is only its own copy"
             )
         elif self._has_met_nobody and is_waiting and now - self._started_at >= VOUCHING_S:
-            limit = f"for {self._sealing.terms.wait_s / 60:g} min"
             has_limit = has_begun or self._node.learner.is_loop
             self._tell(
                 "no other member has joined. This one cannot tell whether they are yet to come or "
