@@ -135,7 +135,8 @@ async def test_a_lower_limit_does_not_hide_what_the_model_has(label, tmp_path, m
     await site.start(epsilon=8, steps=12, data="same", stop_after=6)
     least, most = site.spent(), site.spent() + 0.01
     if label == "other":
-        (tmp_path / "task.py").write_text(TASK.replace("(0, 1,", "(2, 3,") + "epochs = 2")
+        # Python would take its cached bytecode for a file of the same length and second
+        (tmp_path / "task.py").write_text(TASK.replace("(0, 1,", "(2.0, 3,") + "epochs = 2")
     await site.start(epsilon=1, steps=12, data=label)
     stated = site.reported()["epsilon"]
     assert 3 < least <= float(stated) <= most

@@ -86,8 +86,8 @@ def _endless(feed: Feed, batch_size: int, may_be_empty: bool) -> Iterator[Any]:
             threading.Event().wait(_RETRY_S)
 
 
-def _serve(requests: SimpleQueue[Future[Any] | None], batches: Iterator[Any]) -> None:
-    while (request := requests.get()) is not None:
+def _serve(asked: SimpleQueue[Future[Any] | None], batches: Iterator[Any]) -> None:
+    while (request := asked.get()) is not None:
         try:
             request.set_result(next(batches))
         except BaseException as error:  # the learner's thread raises it
