@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 import time
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from pathlib import Path
 from time import sleep  # noqa: TID251 (programs import it so)
 from types import SimpleNamespace
@@ -18,6 +18,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError, P2pflError, ProgramError
+from p2pfl.learning.datasets import digits
 from p2pfl.scenario import Scenario
 from p2pfl.scenario.play import play
 from tests.scenario.test_programs import EXACT, ended, pull
@@ -127,6 +128,19 @@ def test_a_default_is_watched_also_in_a_function_that_wraps_a_builtin():
 
     (warning,) = ended(lambda rank, size: pull(noted_max(rank, 0), size)).trace.warnings
     assert warning.startswith("all nodes share `the default of log`")
+
+
+def test_the_programs_own_caches_are_named_but_not_that_of_a_library():
+    own, wrapped = cache(lambda: [0]), cache(np.ones)
+
+    def train(rank, world_size):
+        own().append(digits())
+        wrapped(2)[rank] = 0
+        pull(rank, world_size)
+
+    digits.cache_clear()
+    (warning,) = ended(train).trace.warnings
+    assert warning.startswith("all nodes share `own`, `wrapped`, which")
 
 
 def test_one_model_for_all_nodes_is_refused():

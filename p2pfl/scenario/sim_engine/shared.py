@@ -260,6 +260,13 @@ def _is_users(value: ModuleType | type) -> bool:
     return getattr(module, "__name__", "") == "__main__"  # a notebook
 
 
+def _is_library_function(function: Any) -> bool:
+    """Whether an installed module defines this very function, and not only one that it wraps."""
+    module = sys.modules.get(function.__module__)
+    file = file_of(module)
+    return bool(file) and is_installed(file) and id(function) in map(id, vars(module).values())
+
+
 def _parts_of(value: Any) -> Any:
     """The values in a container, or in an object or a class of the user's; else None."""
     if isinstance(value, dict):
@@ -269,7 +276,7 @@ def _parts_of(value: Any) -> Any:
     if isinstance(value, MethodType):
         return [value.__self__]
     if type(value).__name__ == "_lru_cache_wrapper":
-        return [value.cache_info().currsize]
+        return None if _is_library_function(value) else [value.cache_info().currsize]
     kind = value if isinstance(value, type) else type(value)
     if kind is SimpleNamespace or kind.__name__ == "Namespace" or _is_users(kind):
         names: Mapping[str, Any] = getattr(value, "__dict__", {})
