@@ -42,8 +42,7 @@ codec = "int8"
 ```
 """
 
-TRAIN = """ The stages of [the update rule](optimizer.md#a-cycle) are on by default, and off
-with privacy or in robust mode. `momentum = 0` switches off those that are `"auto"`."""
+TRAIN = " [The update rule](optimizer.md#a-cycle) says when each of its stages is on."
 
 SCENARIO_HEAD = """# Scenario keys
 
