@@ -118,8 +118,8 @@ def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]
     keys += [f"gossip.{key}" for key in GossipConfig.model_fields if key != "last_mix_s"]
     if is_loop:
         keys.append("train.cycle_target_s train.steps_max")
-    if config.train.weighting in ("linear", "sqrt") and not config.train.is_auto("weighting"):
-        yield f'train.weighting = "{config.train.weighting}" counts as "rows" {why}'
+    if config.train.weighting == "linear" and not config.train.is_auto("weighting"):
+        yield f'train.weighting = "linear" counts as "rows" {why}'
     yield from idle_warnings(config, ((key, why) for key in keys))
 
 

@@ -37,15 +37,16 @@ def one_result(**programs):
 
 @pytest.mark.parametrize(
     ("weighting", "share"),
-    [("auto", 0.75), *slow_cases(("sqrt", 0.75), ("rows", 0.9), ("equal", 0.5))],
+    [("auto", 0.75), *slow_cases(("sqrt", 0.75), ("linear", 0.9), ("rows", 0.9), ("equal", 0.5))],
 )
-def test_members_count_by_their_rows(weighting, share):
+def test_members_count_by_their_rows(weighting, share, caplog):
     member = partial(walk, weights=np.zeros(2, np.float32), train={"weighting": weighting})
     result = one_result(
         a=partial(member, move=adding(1, 0), samples=900),
         b=partial(member, move=adding(0, 1), samples=100),
     )
     assert result / STEPS == pytest.approx([share, 1 - share], abs=0.05)
+    assert ('counts as "rows"' in caplog.text) == (weighting == "linear")
 
 
 def test_a_model_in_half_precision_does_not_undo_updates_that_it_rounds_away():
