@@ -1,7 +1,5 @@
 """A scenario ends with the epochs of its task or program, and scores the sealed model."""
 
-import os
-
 import numpy as np
 import pytest
 
@@ -34,7 +32,6 @@ def train(rank, world_size):
             swarm.report(found.accuracy, found.loss)
 """
 COMPUTE = {"step_s": 0.05, "distribution": "factors", "factors": [1, 3]}
-POSIX = pytest.mark.skipif(os.name != "posix", reason="real processes need POSIX")
 
 
 @pytest.fixture
@@ -44,7 +41,7 @@ def file(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["virtual", pytest.param("processes", marks=POSIX)])
+@pytest.mark.parametrize("engine", ["virtual", "processes"])
 @pytest.mark.parametrize("kind", ["task", "program"])
 def test_the_run_ends_by_itself_with_the_scores_of_one_model(file, tmp_path, kind, engine):
     work = {kind: file if kind == "task" else f"{file}:train"}
