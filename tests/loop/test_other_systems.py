@@ -1,11 +1,13 @@
 """What ordinarily differs between Linux and Windows or macOS gets a warning only if it harms."""
 
 import multiprocessing
+from dataclasses import replace
 
 import numpy as np
 import pytest
 from torch.utils.data import DataLoader
 
+from p2pfl.learning.task import build_learner, find_task
 from tests.loop.programs import Loops, join
 
 
@@ -42,3 +44,25 @@ def test_spawned_workers_are_named_before_any_batch(default, options, is_told, c
             return "persistent_workers=True" in caplog.text
 
     assert list(Loops().together(a=program)) == [is_told]
+
+
+def test_a_run_by_steps_finds_such_loaders_and_warns_once(caplog, monkeypatch):
+    monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: "spawn")
+
+    def program():
+        _loaders = [DataLoader(range(4), num_workers=count) for count in (0, 1, 1)]
+        with join(np.zeros(3, np.float32)) as swarm:
+            swarm.steps(1)
+
+    Loops().together(a=program)
+    assert caplog.text.count("spawns its workers anew") == 1
+
+
+@pytest.mark.slow
+def test_a_task_with_epochs_is_warned_of_spawned_workers(caplog):
+    task = find_task("digits")
+    samples = list(zip(*task.train_data(), strict=True))
+    loader = DataLoader(samples, 32, num_workers=1, multiprocessing_context="spawn")
+    build_learner(replace(task, train_data=lambda: loader, epochs=3), swarm="it", seed=0)
+    assert caplog.text.count("spawns its workers anew") == 1
+    assert "at_least" not in caplog.text, "a task has no such setting"

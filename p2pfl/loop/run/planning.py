@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
@@ -18,8 +17,6 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.updates.rules.plan.seats import MEMBERS_MAX
 from p2pfl.updates.run import PlannedRun
-
-log = logging.getLogger(__name__)
 
 
 def begin_run(
@@ -106,24 +103,6 @@ def _bounded(plan: Plan) -> Plan:
             f"{BATCHES_MAX:,}"
         )
     return plan
-
-
-def warn_of_spawned_workers(loader: Any) -> None:
-    """Warn of a loader that starts Python anew for every pass, while the other members train on."""
-    loader = getattr(loader, "iterable", loader)
-    if not getattr(loader, "num_workers", 0) or getattr(loader, "persistent_workers", True):
-        return
-    import multiprocessing
-
-    context = getattr(loader, "multiprocessing_context", None) or multiprocessing
-    # without `allow_none`, the script could no longer choose its start method
-    method = context.get_start_method(allow_none=True) or multiprocessing.get_all_start_methods()[0]
-    if method == "spawn":
-        log.warning(
-            "the loader spawns its workers anew for every pass, which takes seconds each time, so "
-            "this member may miss much of a run with short epochs; give the loader num_workers=0, "
-            "or persistent_workers=True and the run at_least=0.5"
-        )
 
 
 def classes_of(loader: Any) -> tuple[Any, ...]:

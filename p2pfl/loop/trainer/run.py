@@ -20,10 +20,11 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Vector
 from p2pfl.core.plan import obstacle
 from p2pfl.errors import ConfigError
+from p2pfl.learning.data.spawning import warn_of_spawned_workers
 from p2pfl.loop.background.start import IF_JOINT_RUN
 from p2pfl.loop.joining import join
 from p2pfl.loop.run.counter import Counter
-from p2pfl.loop.run.planning import classes_of, plan_of_epochs, warn_of_spawned_workers
+from p2pfl.loop.run.planning import classes_of, plan_of_epochs
 from p2pfl.loop.run.private_plans import trainer_plan
 from p2pfl.loop.run.together import Together
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan, largest_timetable
