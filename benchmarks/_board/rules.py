@@ -46,7 +46,7 @@ RULES = {
     "masses": _train("weighting=equal"),
     "common-steps": _train("common_steps=false"),
     "frozen-batchnorm": _train("freeze_batchnorm=false"),
-    "gain-cap": Switch(names={"p2pfl.updates.rules.local.gain.GAIN_MAX": math.inf}),
+    "gain-cap": Switch(names={"p2pfl.updates.rules.local.gain._CAP_OF_FEW": math.inf}),
     "beta-by-size": _train("momentum=0.9"),
     "clip": _core("update.momentum.JUMP", math.inf),
     "fresh-models": _core("update.momentum.FRESH_RATE", 0),

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import pickle  # noqa: TID251 (as torch.save does with a whole model)
+import re
 from functools import partial
 
 import pytest
@@ -89,6 +90,19 @@ def test_gradients_are_clipped_to_twice_their_usual_norm_only_while_frozen():
     )
     Loops().together(a=a, b=Site("b", 10))
     assert (set(norms[True]), set(norms[False])) == ({0.5}, {1.0})
+
+
+@pytest.mark.parametrize("is_opposed", [False, True])
+def test_a_small_difference_freezes_early_if_the_updates_differ_too(is_opposed, capfd):
+    a, b = Site("a", 0, quiet=False), Site("b", 0.3)
+    b.optimizer.param_groups[0]["maximize"] = is_opposed
+    a.norm.momentum = b.norm.momentum = 0.4  # settled by a tenth of the run
+    loops = Loops()
+    loops.host("a", 0.1), loops.host("b", 0.1)
+    loops.together(a=a, b=b)
+    assert len(a.frozen) / a.steps == pytest.approx(0.85 * is_opposed, abs=0.05)
+    announced = re.findall(r"\(train\.(\w+)\)", capfd.readouterr().err)
+    assert announced == ["freeze_batchnorm", "common_steps"] * is_opposed
 
 
 def test_one_member_forbids_freezing_for_all():

@@ -13,9 +13,11 @@ import numpy as np
 
 from p2pfl.core.parameters.parameters import SQRT, Layout, Vector
 
-DIFFERENT = 0.08
-"""A larger `spread` harms the result. IID data have up to 0.02 early in a run. Freezing the
-statistics cost a convnet with 0.04 seven points of accuracy, and gained one with 0.18 thirteen."""
+DIFFERENT = 0.04
+"""A larger `spread` shows different data. IID data have up to 0.02 from 30 % of a run on."""
+HARMFUL = 0.01
+"""Different data do harm from this `spread` on. A pretrained ResNet-18 with separate classes had
+0.014, and freezing its statistics gained it 20 points of accuracy."""
 _EPSILON, _MOMENTUM = 1e-5, 0.1  # torch's defaults
 _WINDOW_STEPS = 50
 

@@ -13,7 +13,7 @@ class OptimizerWatch(Protocol):
         is_adaptive: their steps keep their length however large the gradients are; None if unknown.
         unshared: the name of such an optimizer whose scaling members cannot share; else empty.
         measures_gradients: have them note the usual norm of their gradients.
-        clips_gradients: have them clip by that norm instead, while BatchNorm is frozen.
+        clips_gradients: have them centre and clip by that norm instead, while BatchNorm is frozen.
         has_seen_steps: false if all steps so far were compiled, or written by hand.
     """
 

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 
 from p2pfl.learning.pytorch import optimizer_kinds as kinds
-from p2pfl.learning.pytorch.gradient_limit import GradientLimit
+from p2pfl.learning.pytorch.frozen_gradients import FrozenGradients
 from p2pfl.learning.pytorch.optimizer import unwrapped
 
 
@@ -43,7 +43,7 @@ class TorchOptimizerWatch:
             known = self._groups[optimizer] = _Groups(optimizer, self._shared())
         self.has_seen_steps = True
         if self.measures_gradients:
-            known.limit.before_step(optimizer, clips=self.clips_gradients)
+            known.gradients.before_step(optimizer, clips=self.clips_gradients)
         if self.decay_factor != 1:
             for at in known.decoupled:
                 self._decays.append((groups[at], decay := groups[at]["weight_decay"]))
@@ -83,7 +83,7 @@ class _Groups:
         held = [(one, at) for one, at in held if id(one) in ids] or held
         places = sorted({at for _, at in held})
         self.count = len(groups)
-        self.limit = GradientLimit()
+        self.gradients = FrozenGradients()
         self.decoupled = [at for at in places if kinds.has_decoupled_decay(optimizer, groups[at])]
         trained = [one for one, _ in held if one.requires_grad or one.grad is not None]
         self.values = sum(one.numel() for one in trained)

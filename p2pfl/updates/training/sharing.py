@@ -107,9 +107,9 @@ class Sharing:
         if is_guarded != node.config.train.guard and "guard" in node.config.train.model_fields_set:
             self._warn("train.guard does nothing with privacy, where clipping bounds each step")
         self.guard = Guard(handoff, is_on=is_guarded)
-        self._weighing = Weighing(handoff, watch, self._warn)
+        self._weighing = Weighing(handoff, node.layout, watch, self._warn)
         vote = partial(Vote, node, handoff, say)
-        self._common_steps = CommonSteps(handoff, weights, vote)
+        self._common_steps = CommonSteps(handoff, weights, vote, is_private=node.config.is_private)
         self.statistics = RunningStatistics(node, handoff, weights, watch, vote)
         self.is_at_common_model = False  # the learner holds it in place of z, for one step
         self._generation = handoff.inbox.generation
@@ -129,7 +129,7 @@ class Sharing:
         update is due, so one update may cover many steps.
         """
         self._count(steps, rate)
-        self.statistics.compare_if_due()
+        self.statistics.compare_if_due(updates_differ=self._weighing.agreement.is_low)
         if not self.is_update_due:
             if self.is_at_common_model or self._is_receiving_due():
                 self.receive()
@@ -152,7 +152,9 @@ class Sharing:
         Whichever entry point follows adds such a step to z.
         """
         self.statistics.keep_frozen()
-        if self._common_steps.is_next(self._weighing.agreement.overall):
+        # Earlier steps from the common model would blur the statistics that may be frozen.
+        is_needed = self._weighing.agreement.is_low and self.statistics.have_been_compared
+        if self._common_steps.is_next(is_needed=is_needed):
             self._prepare()
             with self._handoff.inbox.locked(), self._writing():
                 moves = [self._author.last_move, *self._deferral.moves]

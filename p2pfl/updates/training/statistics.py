@@ -6,7 +6,7 @@ a few points of the run, all average their statistics, and each compares its own
 one finds them different, all normalise by that mean from then on, as in FixBN (arXiv:2303.06530).
 
 The frozen statistics are those of the common model, so checkpoints and late members have them too.
-While they are frozen, gradients are clipped; `learning/pytorch/gradient_limit.py` says why.
+`learning/pytorch/frozen_gradients.py` keeps the training stable while they are frozen.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Mapping
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.running_statistics import DIFFERENT, spread
+from p2pfl.core.parameters.running_statistics import DIFFERENT, HARMFUL, spread
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.node.components import Components
 from p2pfl.updates.replication.handoff import Handoff, OwnStatistics
@@ -29,8 +29,9 @@ from p2pfl.updates.training.weighing import data_shares
 from p2pfl.updates.training.weights import Weights
 
 _TENTH = DONE // 10
-_POINTS = 3 * _TENTH, 5 * _TENTH, 7 * _TENTH
-"""The later comparisons are for short runs, and for members that have come late."""
+_POINTS = _TENTH, 3 * _TENTH, 5 * _TENTH, 7 * _TENTH
+"""With disjoint classes, freezing at the first gains a point or two over the second. The later
+comparisons are for short runs, and for members that have come late."""
 _SKIPPED_MAX = 16
 """A `GradScaler` may skip the first steps while it halves its scale from 2**16. No hook sees those
 either, and a refusal cannot be taken back."""
@@ -67,6 +68,7 @@ class RunningStatistics:
         self._frozen: Vector | None = None  # what it has written into the layers
         self._is_suspended = False
         self._steps = 0
+        self._has_compared = False
 
     @property
     def _cannot_clip(self) -> bool:
@@ -80,6 +82,12 @@ class RunningStatistics:
     def is_comparing(self) -> bool:
         """Whether the members are forming a mean, which a `change` would disturb."""
         return self._compared is not None
+
+    @property
+    def have_been_compared(self) -> bool:
+        """Whether the first chance to freeze them is over, or there is nothing to decide."""
+        is_overdue = self._handoff.progress.own.reached > _POINTS[1] + _TENTH
+        return self._has_compared or is_overdue or not (self._layers and self._vote.is_open)
 
     def change(self, own: Vector, shares: Mapping[str, float]) -> Vector:
         """Return what moves the common statistics towards this member's, by its share."""
@@ -105,7 +113,7 @@ class RunningStatistics:
             handoff.send(OwnStatistics(own, among))
         return own
 
-    def compare_if_due(self) -> None:
+    def compare_if_due(self, *, updates_differ: bool) -> None:
         """Compare the statistics at the agreed points; call it before the step's update is made."""
         if not self._common.size:
             return
@@ -116,9 +124,9 @@ class RunningStatistics:
         if self._compared is not None:
             others = (one for key, one in handoff.progress.others.items() if key in handoff.present)
             if reached > self._point + _TENTH or all(one.reached >= self._point for one in others):
-                if vote.is_forced or self._differs(self._compared):
+                if self._should_freeze(self._compared, updates_differ=updates_differ):
                     vote.ask()
-                self._compared = None
+                self._compared, self._has_compared = None, self._are_warm
         elif point > self._point and vote.is_open and len(handoff.present) > 1:
             self._compared = self.average_with(handoff.present)
         self._steps += 1
@@ -128,13 +136,24 @@ class RunningStatistics:
         self._point = point
         vote.follow()
 
-    def _differs(self, own: Vector) -> bool:
+    @property
+    def _are_warm(self) -> bool:
+        """Whether the moving averages have forgotten their initial values."""
+        layers = self._layers
+        return not layers or self._handoff.progress.own.batches >= layers.warm_up_batches
+
+    def _should_freeze(self, own: Vector, *, updates_differ: bool) -> bool:
         """Whether this member's statistics are far from the mean, for no reason but its data."""
+        # early on, the weights change so fast that even IID data give different statistics
+        is_early = self._point == _POINTS[0]
+        if self._vote.is_forced and not is_early:
+            return True
         if Remedies.OLDER_NODE in self._handoff.remedies and self._point != _POINTS[-1]:
             return False  # the common statistics lag behind the training, and most so early on
-        if self._layers and self._handoff.progress.own.batches < self._layers.warm_up_batches:
+        if not self._are_warm or (is_early and not updates_differ):
             return False
-        return spread(self._node.layout, self._common, own - self._common) > DIFFERENT
+        found = spread(self._node.layout, self._common, own - self._common)
+        return found > (HARMFUL if updates_differ else DIFFERENT)
 
     def keep_frozen(self) -> None:
         """Have the next step normalise by the common statistics, if the run has decided so."""

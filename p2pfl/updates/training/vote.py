@@ -11,7 +11,7 @@ from p2pfl.updates.rules.plan.remedies import Remedies
 _TEXTS = {  # the key of `[train]`, what the remedy does, and what happens without it
     Remedies.COMMON_STEPS: (
         "common_steps",
-        "some steps begin at the common model from now on, which suits members with different data",
+        "some steps begin at the common model from now on, which suits different or private data",
         "steps from the common model are off, so with different data the result may score poorly",
     ),
     Remedies.FREEZE_BATCHNORM: (

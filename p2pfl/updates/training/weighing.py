@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from p2pfl.core.exchange.shares import POWERS, Rule
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.node.components import Components
 from p2pfl.updates.replication.handoff import Handoff
@@ -30,13 +30,17 @@ class Weighing:
     """
 
     def __init__(
-        self, handoff: Handoff, watch: OptimizerWatch | None, warn: Callable[[str], None]
+        self,
+        handoff: Handoff,
+        layout: Layout,
+        watch: OptimizerWatch | None,
+        warn: Callable[[str], None],
     ) -> None:
         self._handoff = handoff
         self._watch = watch
         self._looks_adaptive: bool | None = None
         self._warn = warn
-        self.agreement = Agreement()
+        self.agreement = Agreement(layout)
         self._batches = 0
 
     @property

@@ -6,9 +6,10 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
+from p2pfl.core.parameters import Layout
 from p2pfl.errors import LearnerError, TaskError, WireError
 from p2pfl.updates.rules.local.author import Author
-from p2pfl.updates.rules.local.gain import GAIN_MAX, Agreement, adam_gain, weight_of
+from p2pfl.updates.rules.local.gain import Agreement, adam_gain, weight_of
 from p2pfl.updates.rules.local.pieces import Pieces
 from p2pfl.updates.rules.model.common import UNIT, Move
 from p2pfl.updates.rules.model.update import (
@@ -74,24 +75,48 @@ def test_a_member_that_is_behind_counts_more_but_never_over_one():
     assert weight_of("a", shares, batches | {"a": 0}, 2) == 1
 
 
+def layout_with(*sizes):
+    return Layout.of({str(at): np.zeros(size, np.float32) for at, size in enumerate(sizes)})
+
+
+@pytest.mark.parametrize(
+    ("shares", "cap"), [([0.5] * 2, 1.4), ([1 / 27] * 27, 3), ([0.65] + [0.01] * 35, 1.4)]
+)
+def test_the_cap_on_adams_gain_grows_with_the_members_that_count(shares, cap):
+    assert adam_gain(dict(enumerate(shares)), 0) == pytest.approx(cap)
+
+
+@pytest.mark.parametrize(
+    ("scales", "is_low"), [((1,), False), ((1, 1), False), ((1, 0.01), False), ((1, -0.01), True)]
+)
+def test_neither_a_large_array_nor_a_small_member_hides_whether_members_agree(scales, is_low):
+    rng, agreement = np.random.default_rng(0), Agreement(layout_with(40_000, 10))
+    for author, scale in enumerate(scales):
+        values = np.float32(scale * np.append(rng.normal(size=40_000), np.ones(10)))
+        agreement.record(author, Move(np.arange(values.size), values))
+    for _ in range(4):
+        agreement.on_own_update()
+    assert agreement.is_low == is_low
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("signs", "agreed", "gain"),
+    ("signs", "cosine", "gain"),
     [
-        ((9, 9, 9, 9), 4, 1),
-        ((1, 1, 1, 1), 2.5, 1.26),
-        ((0, 0, 0, 0), 1, GAIN_MAX),
-        ((9, -9, 9, -9), 0, GAIN_MAX),
+        ((9, 9, 9, 9), 1, 1),
+        ((1, 1, 1, 1), 0.5, 1.26),
+        ((0, 0, 0, 0), 0, 1.59),
+        ((9, -9, 9, -9), -1 / 3, 1.59),
     ],
 )
-def test_adams_gain_rises_to_its_cap_as_the_members_agree_less(signs, agreed, gain):
-    rng, agreement, at = np.random.default_rng(0), Agreement(), np.arange(20_000)
+def test_adams_gain_rises_to_its_cap_as_the_members_agree_less(signs, cosine, gain):
+    rng, agreement, at = np.random.default_rng(0), Agreement(layout_with(20_000)), np.arange(20_000)
     for _ in range(40):
         signal = rng.normal(size=at.size)
         for author, sign in zip("abcd", signs, strict=True):
             agreement.record(author, Move(at, np.float32(sign * signal + rng.normal(size=at.size))))
         agreement.on_own_update()
-    assert agreement.overall == pytest.approx(agreed, abs=0.1)
+    assert agreement.cosine == pytest.approx(cosine, abs=0.03)
     assert adam_gain(dict.fromkeys("abcd", 0.25), agreement.recent) == pytest.approx(gain, rel=0.05)
 
 

@@ -7,7 +7,7 @@ With the root, a slow member's data are not drowned by those of the fast ones. F
 
 Adam's steps have the same length however large the gradients are. So under DDP the model moves as
 fast as one member's would, while the mean of the members' steps is the shorter the less they agree.
-The gain makes up for that, up to `GAIN_MAX`. It is 1 if the members move alike, and would be
+The gain makes up for that, up to a cap. It is 1 if the members move alike, and would be
 sqrt(n) for n members with unrelated steps. The same holds for every *adaptive* optimizer, such as
 RMSprop, Adafactor, Lion and Muon.
 """
@@ -20,51 +20,77 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import Layout, Vector
 from p2pfl.updates.rules.model.common import Move
 
-GAIN_MAX = 1.4
+_CAP_OF_FEW = 1.4
 """The gain multiplies the script's learning rate, which may be near the limit of its model. Without
-this cap, the case `graphs` of benchmarks/skew.py ends far lower, or collapses at a higher rate."""
+a cap, the case `graphs` of benchmarks/skew.py ends far lower, or collapses at a higher rate."""
 _BUCKETS = 4093
 """Sums over so many buckets keep the angles between updates to about 2 %."""
 _WINDOW = 4
 """In own updates. Single sparse updates have too few places in common to show that they agree."""
 _SMOOTHING = 0.4
+_ALIKE = 0.05
+"""Members with IID data have a `cosine` of 0.15 to 0.6, and those with disjoint classes about 0."""
+_SMALL_ARRAY = 1 << 15
+"""The compressed updates of larger arrays are nearly orthogonal, whatever the data."""
 
 
 class Agreement:
-    """Measures |sum of the members' movements|^2 / sum of their |movement|^2.
-
-    That is n for n members that move alike, 1 for unrelated ones, and less for opposed ones.
+    """Measures how far the members' updates point the same way.
 
     Attributes:
-        recent: of the latest updates, smoothed.
-        overall: of all that this process has seen, in which the noise of single batches cancels.
+        recent: |sum of the latest movements|^2 / sum of their |movement|^2, smoothed. That is n for
+            n members that move alike, 1 for unrelated ones, and less for opposed ones.
+        cosine: between two members' total movements in the model's small arrays, averaged over the
+            pairs. The totals have all updates that this process has seen, so noise cancels.
     """
 
-    def __init__(self) -> None:
-        self.recent = self.overall = 1.0
+    def __init__(self, layout: Layout) -> None:
+        sizes = np.array([one.size for one in layout.entries])
+        self._ends, self._small_size = sizes.cumsum(), max(_SMALL_ARRAY, sizes.min())
+        self._is_small = sizes <= self._small_size
+        self.recent = self.cosine = 1.0
         self._sketches: dict[str, NDArray[np.float64]] = {}
         self._totals: dict[str, NDArray[np.float64]] = {}
         self._own_updates = 0
 
+    @property
+    def is_low(self) -> bool:
+        """Whether the members' updates suggest that their data differ."""
+        return self.cosine < _ALIKE
+
     def record(self, author: str, move: Move) -> None:
         """Take any member's update."""
-        sketch = self._sketches.setdefault(author, np.zeros(_BUCKETS))
-        sketch += np.bincount(move.at % _BUCKETS, move.values, _BUCKETS)
-        for product in move.products:
-            folded = product.folded()
-            sketch[product.matrix.start % (_BUCKETS - folded.size) :][: folded.size] += folded
+        sketch = _sketch_of(move)
+        self._sketches[author] = self._sketches.get(author, 0) + sketch
+        if not self._is_small.all():
+            sketch = _sketch_of(self._in_small_arrays(move))
+        self._totals[author] = self._totals.get(author, 0) + sketch
+
+    def _in_small_arrays(self, move: Move) -> Move:
+        values_per_array = np.diff(np.searchsorted(move.at, self._ends), prepend=0)
+        kept, most = np.repeat(self._is_small, values_per_array), self._small_size
+        products = (one for one in move.products if one.matrix.rows * one.matrix.columns <= most)
+        return Move(move.at[kept], move.values[kept], tuple(products))
 
     def on_own_update(self) -> None:
         """Bring both figures up to date, once in a window."""
         self._own_updates += 1
         if self._own_updates % _WINDOW == 0 and any(map(np.any, self._sketches.values())):
             sketches, self._sketches = self._sketches, {}
-            self._totals |= {key: self._totals.get(key, 0) + one for key, one in sketches.items()}
             self.recent += _SMOOTHING * (_agreement_of(sketches) - self.recent)
-            self.overall = _agreement_of(self._totals)
+            self.cosine = _mean_cosine(self._totals)
+
+
+def _sketch_of(move: Move) -> NDArray[np.float64]:
+    sketch = np.zeros(_BUCKETS)
+    sketch += np.bincount(move.at % _BUCKETS, move.values, _BUCKETS)
+    for product in move.products:
+        folded = product.folded()
+        sketch[product.matrix.start % (_BUCKETS - folded.size) :][: folded.size] += folded
+    return sketch
 
 
 def _agreement_of(sketches: Mapping[str, NDArray[np.float64]]) -> float:
@@ -73,11 +99,21 @@ def _agreement_of(sketches: Mapping[str, NDArray[np.float64]]) -> float:
     return float(np.square(stacked.sum(0)).sum()) / apart if apart else 1.0
 
 
+def _mean_cosine(sketches: Mapping[str, NDArray[np.float64]]) -> float:
+    stacked = np.stack(list(sketches.values()))
+    lengths = np.linalg.norm(stacked, axis=1)
+    apart = np.square(lengths).sum()
+    if_parallel = np.square(lengths.sum()) - apart
+    return float((np.square(stacked.sum(0)).sum() - apart) / if_parallel) if if_parallel else 1.0
+
+
 def adam_gain(shares: Mapping[str, float], agreement: float) -> float:
     """Return the gain for members with these shares of the data."""
     # the length of the mean, over that of one member's steps
-    length = math.hypot(*shares.values()) * math.sqrt(agreement)
-    return 1 / min(max(length, *shares.values(), 1 / GAIN_MAX), 1)
+    length = (if_unrelated := math.hypot(*shares.values())) * math.sqrt(agreement)
+    # The cap grows as the cube root of the members, since 1.4 cost sixteen of them two points.
+    cap = max(_CAP_OF_FEW, if_unrelated ** (-2 / 3))
+    return 1 / min(max(length, *shares.values(), 1 / cap), 1)
 
 
 def looks_adaptive(moved: Vector) -> bool:
