@@ -76,13 +76,13 @@ class TrainConfig(WithAuto):
     )
     common_steps: bool = Field(
         True,
-        description="in a run by epochs, begin up to every third step at the common model. auto: "
-        "if the members' updates oppose each other",
+        description="in a run by epochs, begin some steps at the common model. auto: if the "
+        "members' updates have little in common, or with privacy",
     )
     freeze_batchnorm: bool = Field(
         True,
-        description="in a run by epochs, normalise by the members' mean statistics from 30 % of "
-        "the run on, and clip gradients then. auto: if their statistics differ",
+        description="in a run by epochs, normalise by the members' mean statistics from 10 or "
+        "30 % of the run on, and centre and clip gradients then. auto: if their statistics differ",
     )
     evaluate_every_s: Positive = Field(
         2.0,

@@ -11,6 +11,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.sim.network import Network
+from p2pfl.updates.training.sharing import Sharing
 from tests.compat.test_opacus_of_0_11 import Script
 from tests.loop.programs import Loops, join
 from tests.loop.test_at_most import killed_after, unequal
@@ -118,6 +119,18 @@ def test_a_fast_member_takes_its_plan_and_no_more_despite_a_crash(kind, tmp_path
     else:
         assert b.engine.accountant.history == [(1.0, 0.25, STEPS)]
         assert b.status["own_steps"] == STEPS
+
+
+def test_private_steps_begin_at_the_common_model_even_after_a_wait(tmp_path, monkeypatch):
+    is_common, step = [], Sharing.step
+
+    def noting(sharing, *arguments):
+        is_common.append(sharing.is_at_common_model)
+        step(sharing, *arguments)
+
+    monkeypatch.setattr(Sharing, "step", noting)
+    unequal().together(a=Member("a", "own", tmp_path), b=Member("b", "own", tmp_path))
+    assert sum(is_common) >= 2 * (STEPS - 2)  # each has to ask first
 
 
 @pytest.mark.parametrize(

@@ -20,6 +20,8 @@ HARMFUL = 0.01
 0.014, and freezing its statistics gained it 20 points of accuracy."""
 _EPSILON, _MOMENTUM = 1e-5, 0.1  # torch's defaults
 _WINDOW_STEPS = 50
+_CLEARLY_DIFFERENT = 0.08
+"""For `StatisticsWatch`, which only estimates the `spread`, and does so from the first step on."""
 
 
 def spread(layout: Layout, common: Vector, offset: Vector) -> float:
@@ -57,7 +59,7 @@ class StatisticsWatch:
         """Take the statistics before some steps, and how those steps have moved them."""
         if self._unmixed is not None and self._steps >= _WINDOW_STEPS:
             found = spread(self._layout, start, (self._unmixed - start) / self._pull)
-            self._windows_apart = self._windows_apart + 1 if found > DIFFERENT else 0
+            self._windows_apart = self._windows_apart + 1 if found > _CLEARLY_DIFFERENT else 0
             self._unmixed, self._steps, self._pull = None, 0, 0.0
         self._unmixed = (start if self._unmixed is None else self._unmixed) + moved
         self._steps += steps

@@ -16,6 +16,7 @@ from torch import Tensor
 from p2pfl.learning.pytorch.optimizer import parameters_of
 
 _TIMES_USUAL = 2
+_VALUES_AT_ONCE = 1 << 22
 
 
 class FrozenGradients:
@@ -30,9 +31,12 @@ class FrozenGradients:
         found = (one.grad for one in parameters_of(optimizer))
         if not (gradients := [one for one in found if one is not None and not one.is_sparse]):
             return
-        if clips:
-            for one in gradients:
-                _centre(one)
+        matrices = [one for one in gradients if clips and one.dim() > 1 and len(one) > 1]
+        # A network without convolutions gains little, and loses if its inputs differ in scale.
+        if any(one.dim() > 2 for one in matrices):
+            for one in matrices:
+                for rows in one.chunk(1 + one.numel() // _VALUES_AT_ONCE):
+                    _centre(rows)
         norm = torch.stack([one.float().norm().to(gradients[0].device) for one in gradients]).norm()
         # a `GradScaler` leaves the unscaling to a fused optimizer
         if (scale := getattr(optimizer, "grad_scale", None)) is not None:
@@ -48,15 +52,14 @@ class FrozenGradients:
 
 
 def _centre(gradient: Tensor) -> None:
-    """Shrink the mean of each output channel's gradient, in place (after arXiv:2004.01461).
+    """Shrink the mean of each output channel's gradient, in place (see arXiv:2004.01461).
 
-    After a ReLU all inputs are positive, so it is this mean that shifts the channel. Of n values'
-    mean, 1/n is kept, so that training still has the same optimum. Zeros stay, since a script may
-    have masked them.
+    After a ReLU all inputs are positive, so it is this mean that shifts the channel. Of the mean of
+    n values, 1/n is kept, so that no direction is barred. Zeros stay, since a script may have
+    masked them.
     """
-    if gradient.dim() > 1:
-        inputs, is_used = tuple(range(1, gradient.dim())), gradient != 0
-        count = is_used.sum(inputs, keepdim=True, dtype=torch.float32).clamp(min=1)
-        wide = torch.promote_types(gradient.dtype, torch.float32)
-        mean = gradient.sum(inputs, keepdim=True, dtype=wide) / count
-        gradient.addcmul_(is_used, mean * (1 - 1 / count), value=-1)
+    inputs, is_used = tuple(range(1, gradient.dim())), gradient != 0
+    count = is_used.sum(inputs, keepdim=True, dtype=torch.float32).clamp(min=1)
+    wide = torch.promote_types(gradient.dtype, torch.float32)
+    mean = gradient.sum(inputs, keepdim=True, dtype=wide) / count
+    gradient.addcmul_(is_used, mean * (1 - 1 / count), value=-1)

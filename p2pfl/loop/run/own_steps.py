@@ -114,6 +114,19 @@ class OwnSteps:
         if (self._is_common_step or was_common) and self._meeting is not None:
             self._met.on_trained()
 
+    def share_while_waiting(self, *, sends: bool) -> None:
+        """Add what has arrived and perhaps send an update, but keep where the next step begins."""
+        with self.between_steps() as sharing:
+            was_at_common_model = sharing.is_at_common_model
+            if sends:
+                sharing.flush()
+            else:
+                sharing.receive()
+            if was_at_common_model:
+                sharing.go_to_common_model()
+                if self._meeting is not None:
+                    self._met.on_trained()
+
     def close(self, *, is_last: bool) -> None:
         """Send a larger update now; the common model must have all earlier ones."""
         self.put_back()

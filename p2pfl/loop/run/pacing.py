@@ -54,8 +54,4 @@ class Pacing:
             pause_s = max(member.pace.due - self._clock(), 0)
             is_sending = not self._news.ask(partial(run.wait, is_ready, pause_s)) and can_send()
             self.quota.count()
-            with self._own.between_steps() as sharing:
-                if is_sending:
-                    sharing.flush()
-                else:
-                    sharing.receive()
+            self._own.share_while_waiting(sends=is_sending)

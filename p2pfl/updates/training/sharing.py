@@ -155,12 +155,16 @@ class Sharing:
         # Earlier steps from the common model would blur the statistics that may be frozen.
         is_needed = self._weighing.agreement.is_low and self.statistics.have_been_compared
         if self._common_steps.is_next(is_needed=is_needed):
-            self._prepare()
-            with self._handoff.inbox.locked(), self._writing():
-                moves = [self._author.last_move, *self._deferral.moves]
-                self._weights.set_offset_aside(self._handoff.common(), moves)
-                self.is_at_common_model = True
-            self._cost_s += self._cpu_clock() - self._cpu_at_start
+            self.go_to_common_model()
+
+    def go_to_common_model(self) -> None:
+        """Give the learner the common model for the next step, and set the rest of z aside."""
+        self._prepare()
+        with self._handoff.inbox.locked(), self._writing():
+            moves = [self._author.last_move, *self._deferral.moves]
+            self._weights.set_offset_aside(self._handoff.common(), moves)
+            self.is_at_common_model = True
+        self._cost_s += self._cpu_clock() - self._cpu_at_start
 
     def receive(self) -> None:
         """Add the updates that have arrived to the local weights, and send nothing."""

@@ -124,9 +124,8 @@ class RunningStatistics:
         if self._compared is not None:
             others = (one for key, one in handoff.progress.others.items() if key in handoff.present)
             if reached > self._point + _TENTH or all(one.reached >= self._point for one in others):
-                if self._should_freeze(self._compared, updates_differ=updates_differ):
-                    vote.ask()
-                self._compared, self._has_compared = None, self._are_warm
+                self._judge(self._compared, updates_differ=updates_differ)
+                self._compared = None
         elif point > self._point and vote.is_open and len(handoff.present) > 1:
             self._compared = self.average_with(handoff.present)
         self._steps += 1
@@ -136,24 +135,22 @@ class RunningStatistics:
         self._point = point
         vote.follow()
 
-    @property
-    def _are_warm(self) -> bool:
-        """Whether the moving averages have forgotten their initial values."""
-        layers = self._layers
-        return not layers or self._handoff.progress.own.batches >= layers.warm_up_batches
-
-    def _should_freeze(self, own: Vector, *, updates_differ: bool) -> bool:
-        """Whether this member's statistics are far from the mean, for no reason but its data."""
-        # early on, the weights change so fast that even IID data give different statistics
+    def _judge(self, own: Vector, *, updates_differ: bool) -> None:
+        """Ask for freezing if these statistics are far from the mean because of the data."""
         is_early = self._point == _POINTS[0]
         if self._vote.is_forced and not is_early:
-            return True
+            self._vote.ask()
+            return
+        if is_early and not updates_differ:
+            return  # the weights still change so fast that even IID data give different statistics
         if Remedies.OLDER_NODE in self._handoff.remedies and self._point != _POINTS[-1]:
-            return False  # the common statistics lag behind the training, and most so early on
-        if not self._are_warm or (is_early and not updates_differ):
-            return False
+            return  # the common statistics lag behind the training, and most so early on
+        if self._layers and self._handoff.progress.own.batches < self._layers.warm_up_batches:
+            return
+        self._has_compared = True
         found = spread(self._node.layout, self._common, own - self._common)
-        return found > (HARMFUL if updates_differ else DIFFERENT)
+        if found > (HARMFUL if updates_differ else DIFFERENT):
+            self._vote.ask()
 
     def keep_frozen(self) -> None:
         """Have the next step normalise by the common statistics, if the run has decided so."""

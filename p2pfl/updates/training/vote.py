@@ -12,7 +12,7 @@ _TEXTS = {  # the key of `[train]`, what the remedy does, and what happens witho
     Remedies.COMMON_STEPS: (
         "common_steps",
         "some steps begin at the common model from now on, which suits different or private data",
-        "steps from the common model are off, so with different data the result may score poorly",
+        "steps from the common model are off, which costs accuracy with different or private data",
     ),
     Remedies.FREEZE_BATCHNORM: (
         "freeze_batchnorm",

@@ -1,4 +1,4 @@
-"""While BatchNorm is frozen, each channel's gradient loses most of its mean."""
+"""While BatchNorm is frozen, each filter's gradient loses most of its mean."""
 
 import pytest
 import torch
@@ -10,10 +10,11 @@ from p2pfl.learning.pytorch.frozen_gradients import FrozenGradients
 @pytest.mark.parametrize(
     ("gradient", "centred"),
     [
-        pytest.param([[[1, 3], [5, 7]]], [[[-2, 0], [2, 4]]], id="a filter"),
-        pytest.param([[2, 0, 6], [0, 0, 0]], [[0, 0, 4], [0, 0, 0]], id="masked values"),
-        pytest.param([[2], [6]], [[2], [6]], id="a single input"),
-        pytest.param([2, 6], [2, 6], id="a bias"),
+        pytest.param([[[1, 3], [5, 7]]] * 2, [[[-2, 0], [2, 4]]] * 2, id="filters"),
+        pytest.param([[[2, 0, 6]], [[0, 0, 0]]], [[[0, 0, 4]], [[0, 0, 0]]], id="masked values"),
+        pytest.param([[[2]], [[6]]], [[[2]], [[6]]], id="a single input"),
+        pytest.param([[2, 6]] * 2, [[2, 6]] * 2, id="no convolution"),
+        pytest.param([[[2], [6]]], [[[2], [6]]], id="a scale for each channel"),
     ],
 )
 def test_gradients_are_centred_only_while_frozen(gradient, centred, dtype):

@@ -90,13 +90,22 @@ def test_the_cap_on_adams_gain_grows_with_the_members_that_count(shares, cap):
     ("scales", "is_low"), [((1,), False), ((1, 1), False), ((1, 0.01), False), ((1, -0.01), True)]
 )
 def test_neither_a_large_array_nor_a_small_member_hides_whether_members_agree(scales, is_low):
-    rng, agreement = np.random.default_rng(0), Agreement(layout_with(40_000, 10))
+    rng, agreement = np.random.default_rng(0), Agreement(layout_with(40_000, 1000))
     for author, scale in enumerate(scales):
-        values = np.float32(scale * np.append(rng.normal(size=40_000), np.ones(10)))
+        values = np.float32(scale * np.append(rng.normal(size=40_000), np.ones(1000)))
         agreement.record(author, Move(np.arange(values.size), values))
     for _ in range(4):
         agreement.on_own_update()
     assert agreement.is_low == is_low
+
+
+def test_a_single_bias_does_not_decide_whether_members_agree():
+    agreement = Agreement(layout_with(40_000, 1))
+    for bias in 1, -1, 1, -1:
+        values = np.float32(np.append(np.ones(40_000), bias))
+        agreement.record(bias, Move(np.arange(values.size), values))
+        agreement.on_own_update()
+    assert 0.9 < agreement.cosine < 1
 
 
 @pytest.mark.slow

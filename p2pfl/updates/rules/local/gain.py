@@ -35,6 +35,8 @@ _ALIKE = 0.05
 """Members with IID data have a `cosine` of 0.15 to 0.6, and those with disjoint classes about 0."""
 _SMALL_ARRAY = 1 << 15
 """The compressed updates of larger arrays are nearly orthogonal, whatever the data."""
+_VALUES_MIN = 1000
+"""The cosine of fewer values is mostly chance, so the large arrays then count too."""
 
 
 class Agreement:
@@ -49,7 +51,9 @@ class Agreement:
 
     def __init__(self, layout: Layout) -> None:
         sizes = np.array([one.size for one in layout.entries])
-        self._ends, self._small_size = sizes.cumsum(), max(_SMALL_ARRAY, sizes.min())
+        self._ends = sizes.cumsum()
+        small = sizes[(sizes <= _SMALL_ARRAY) & (self._ends <= layout.trained_size)]
+        self._small_size = _SMALL_ARRAY if small.sum() >= _VALUES_MIN else layout.size
         self._is_small = sizes <= self._small_size
         self.recent = self.cosine = 1.0
         self._sketches: dict[str, NDArray[np.float64]] = {}
