@@ -143,8 +143,8 @@ class _VectorWeights:
     def load(self, weights: Vector) -> None:
         self.z[:], self._offset = weights, None
 
-    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
-        self._offset = Pieces([self.z[: self.trained_size]]).take_movement(common)
+    def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
+        self._offset = Pieces([self.z[: self.trained_size]]).take_movement(common, pending)
 
     def add_offset_back(self) -> None:
         if self._offset is not None:

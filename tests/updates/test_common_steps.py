@@ -40,6 +40,22 @@ def test_opposed_members_begin_every_third_step_at_the_common_model(capfd):
     assert capfd.readouterr().err.count(ANNOUNCEMENT) == 2
 
 
+def test_a_step_from_the_common_model_has_the_update_that_was_just_made():
+    def program(name, step):
+        weights, starts = np.zeros(1, np.float32), []
+        with join(weights, name=name, train={"common_steps": True}) as swarm:
+            for _ in swarm.steps(12, wait_for=2):
+                starts.append(weights[0])
+                weights = swarm.mix(weights + step)
+        return starts
+
+    loops = Loops()
+    loops.host("a", 0.2), loops.host("b", 0.2)  # so slow that each step makes an update
+    starts, _ = loops.together(a=partial(program, "a", 0.01), b=partial(program, "b", 0))
+    # The step before had its member's last update in full, and this one has two at half weight.
+    assert starts[3:10:3] == pytest.approx(starts[2:9:3], abs=0.002)
+
+
 def test_members_that_agree_take_no_such_steps(capfd):
     Loops().together(a=partial(pull, "a", 1), b=partial(pull, "b", 1))
     assert ANNOUNCEMENT not in capfd.readouterr().err

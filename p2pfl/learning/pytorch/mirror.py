@@ -89,21 +89,24 @@ class Mirrored:
 
     def write_common(self, moves: Sequence[Move]) -> None:
         """Overwrite the parameters with the mirror plus these moves."""
-        for parameter, flat in zip(self._parameters, self._mirror_with(moves), strict=True):
+        assert self._mirror is not None
+        for parameter, flat in zip(self._parameters, self._plus(self._mirror, moves), strict=True):
             overwrite(parameter.detach(), flat.view(parameter.shape))
 
-    def _mirror_with(self, moves: Sequence[Move]) -> Iterator[Tensor]:
-        assert self._mirror is not None
+    def _plus(self, common: Sequence[Tensor], moves: Sequence[Move]) -> Iterator[Tensor]:
         terms = self._terms([(move, 1.0) for move in moves])
-        for index, mirrored in enumerate(self._mirror):
-            flat = mirrored.clone()
+        for index, values in enumerate(common):
+            flat = values.clone()
             for term in terms.get(index, ()):
                 term.add_as_common(flat)
             yield flat
 
-    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+    def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
         """Set the parameters to the common model; the rest takes the offset, so z is unchanged."""
-        targets = self._mirror_with(moves) if self.has_mirror else self._uploaded(common)
+        if self._mirror is None:
+            targets = self._plus(self._uploaded(common), [pending])
+        else:
+            targets = self._plus(self._mirror, moves)
         for index, target in enumerate(targets):
             parameter, z = self._parameters[index].detach(), self._read(index).clone()
             parameter.copy_(target.view(parameter.shape))

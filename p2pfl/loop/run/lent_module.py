@@ -109,13 +109,13 @@ class LentModule:
             with torch.inference_mode(False):
                 self._mirrored = Mirrored(self._weights.parameters(), self._copied.take_rest())
 
-    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+    def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
         """See `Weights`."""
         with torch.inference_mode(False), self._weights.writing():
             if isinstance(z := self._trained(), Pieces):
-                self._offset = z.take_movement(common)
+                self._offset = z.take_movement(common, pending)
             else:
-                (z or self._copied).set_offset_aside(common, moves)
+                (z or self._copied).set_offset_aside(common, pending, moves)
 
     def add_offset_back(self) -> None:
         """See `Weights`; the script may have moved or cast its model in the meantime."""

@@ -62,10 +62,12 @@ class LentWeights:
         else:
             self._keep_rest(weights, self._weights.load(weights))
 
-    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+    def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
         """See `Weights`; the offset is kept as if it had been rounded away."""
         z, trained = self.read(), self._weights.layout.trained_size
-        z -= self._weights.load(np.concatenate([common[:trained], z[trained:]]), in_place=True)
+        target = np.concatenate([common[:trained], z[trained:]])
+        Pieces([target]).add(pending)
+        z -= self._weights.load(target, in_place=True)
         self._rounded_away = z
 
     def add_offset_back(self) -> None:

@@ -228,6 +228,7 @@ class Member(Holder):
     def _on_added(self, change: Change) -> None:
         self._bridge.on_changed()
         if change is self._own and self._draft is not None:
+            self.handoff.added = self._draft.number
             self._published, self._draft, self._own = self._draft.counted, None, None
         elif (
             change.move.size or change.moments or (change.statistics.size and change.entry.is_last)

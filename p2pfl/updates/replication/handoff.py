@@ -98,6 +98,7 @@ class Handoff:
     own_counting: Counting | None = None  # the mean weight and staleness of its updates
 
     # Written by the node's thread:
+    added: int = 0  # the latest draft that the common model has; read it under the lock
     delivered: int = 0  # the latest draft that no longer holds up the next one
     is_alone: bool  # no other member has joined the run, whether present or not
     present: frozenset[str]  # the members that can be reached now, this one included

@@ -32,7 +32,7 @@ from p2pfl.updates.rules.local.deferral import STALE, Deferral
 from p2pfl.updates.rules.local.pieces import Trained
 from p2pfl.updates.rules.local.unsent import Unsent, too_little
 from p2pfl.updates.rules.model.coding import pack_moments
-from p2pfl.updates.rules.model.common import Move
+from p2pfl.updates.rules.model.common import NO_MOVE, Move
 from p2pfl.updates.rules.model.notes import Note
 from p2pfl.updates.rules.model.products import matrices_of
 from p2pfl.updates.rules.model.update import Change, Stream
@@ -114,6 +114,7 @@ class Sharing:
         self.is_at_common_model = False  # the learner holds it in place of z, for one step
         self._generation = handoff.inbox.generation
         self._is_half_written = False
+        self._latest_move = NO_MOVE
         self._stepped_at = self._sent_at = node.clock()
         self._steps = self._updates = self._measures_due = self._guests_served = 0
         self._unsent = self._nothing_unsent()
@@ -162,7 +163,9 @@ class Sharing:
         self._prepare()
         with self._handoff.inbox.locked(), self._writing():
             moves = [self._author.last_move, *self._deferral.moves]
-            self._weights.set_offset_aside(self._handoff.common(), moves)
+            # A gradient that misses the latest update is stale, which a high rate does not bear.
+            pending = self._latest_move if self._handoff.added < self._handoff.drafted else NO_MOVE
+            self._weights.set_offset_aside(self._handoff.common(), pending, moves)
             self.is_at_common_model = True
         self._cost_s += self._cpu_clock() - self._cpu_at_start
 
@@ -375,6 +378,7 @@ class Sharing:
         if draft is not None:
             self._schedule_next(draft)
             handoff.drafted = draft.number
+            self._latest_move = draft.change[0] if draft.change else NO_MOVE
             handoff.send(draft)
 
     def _schedule_next(self, draft: Draft) -> None:
@@ -417,6 +421,7 @@ class Sharing:
             self._unsent = self._nothing_unsent()
         self._generation, self._is_half_written = handoff.inbox.generation, False
         self._author.forget()
+        self._latest_move = NO_MOVE
         self._deferral.release()
         handoff.progress.drop()
         if self._moments is not None:

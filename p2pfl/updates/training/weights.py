@@ -34,10 +34,11 @@ class Weights(Protocol):
     def load(self, weights: Vector) -> None:
         """Set all of them from (d,) float32."""
 
-    def set_offset_aside(self, common: Vector, moves: Sequence[Move]) -> None:
+    def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
         """Give the learner the common parameters, and keep z minus those; `load` drops that.
 
         Args:
+            pending: this member's latest update, if the node has yet to add it to `common`.
             moves: what an accelerator's copy of the common model lacks.
         """
 

@@ -78,12 +78,14 @@ class Pieces:
         for array, start in zip(self._arrays, self._starts, strict=False):
             array += values[start : start + array.size]
 
-    def take_movement(self, common: Vector) -> Vector:
-        """Set z to the common model, and return what `add_dense` needs to undo that."""
+    def take_movement(self, common: Vector, pending: Move) -> Vector:
+        """Set z to `common` plus `pending`, and return what `add_dense` needs to undo that."""
         movement = np.empty(self.size, np.float32)
         for array, (start, end) in zip(self._arrays, pairwise(self._starts), strict=True):
             np.subtract(array, common[start:end], out=movement[start:end])
             array[:] = common[start:end]
+        self.add(pending)
+        Pieces([movement], self._add_product).add(pending.scaled(-1))
         return movement
 
     def norms(self, common: Vector) -> tuple[float, float]:
