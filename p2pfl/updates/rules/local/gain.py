@@ -116,7 +116,7 @@ def adam_gain(shares: Mapping[str, float], agreement: float) -> float:
     # the length of the mean, over that of one member's steps
     length = (if_unrelated := math.hypot(*shares.values())) * math.sqrt(agreement)
     # The cap grows as the cube root of the members, since 1.4 cost sixteen of them two points.
-    cap = max(_CAP_OF_FEW, if_unrelated ** (-2 / 3))
+    cap: float = max(_CAP_OF_FEW, if_unrelated ** (-2 / 3))
     return 1 / min(max(length, *shares.values(), 1 / cap), 1)
 
 
