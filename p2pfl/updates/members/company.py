@@ -96,8 +96,6 @@ class Company:
         here = [seat for seat in seats if self._is_present(seat)]
         self.present = frozenset(seat.node for seat in here)
         member.handoff.present = frozenset(seat.key for seat in here)
-        # A newcomer's seat always arrives, while a host may spend the rumour of it on others.
-        self._node.peers.reachability.misses_members = len(here) < len(seats)
         now = self._node.clock()
         is_heard = any(link.said.run for link in member.gossip.links.values())
         self._is_searching &= not is_heard and now - self._began_at < VOUCHING_S
