@@ -36,7 +36,7 @@ def test_unequal_members_get_one_model_and_one_number(loops, caplog, by_steps, h
     assert a.models == b.models == c.models
     assert (np.diff(list(a.models.values()), axis=0)[:, :3] > 0).all()
     assert have_one_result(a, b, c)
-    assert all("more members" in text for text in caplog.messages)
+    assert all("more members" in text or "find the others" in text for text in caplog.messages)
 
 
 def test_meetings_lose_no_training_of_arrays(loops):

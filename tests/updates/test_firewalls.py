@@ -6,6 +6,8 @@ import pytest
 import p2pfl
 from p2pfl.testing import Swarm
 from p2pfl.updates.rules.network.link import IDLE_S
+from tests.loop.epochs import Script, add_host, have_one_result, play
+from tests.loop.programs import Loops
 
 pytestmark = pytest.mark.slow
 STEPS = 60
@@ -46,3 +48,18 @@ def test_a_member_that_relays_begins_and_ends_with_the_others(seed):
     assert steps[0] <= max(steps[1:]) + 2
     assert max(steps) - min(steps) < IDLE_S / 0.02, "a caller hears of the start at its next call"
     assert swarm.seconds < 30
+
+
+@pytest.mark.parametrize(
+    "starts",
+    [{"b": 4.0, "c": 4.1}, {"b": 4.8, "c": 4.9}, {"b": 3.0, "c": 31.2}],
+    ids=["while-dialled-back", "rumours-are-spent", "two-ask-seldom"],
+)
+def test_members_that_wait_at_a_host_begin_with_the_last_one(starts):
+    loops = Loops()
+    scripts = [Script(loops.host(name, 0.1).name, 5, wait_for=3) for name in "abc"]
+    loops.world.loop.call_at(0.1, add_host(loops))
+    play(loops, *scripts, starts=starts)
+    assert have_one_result(*scripts)
+    steps = [len(one.seen) for one in scripts]
+    assert max(steps) - min(steps) <= 3

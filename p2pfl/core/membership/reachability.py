@@ -75,6 +75,7 @@ class Reachability:
         outbound_only, hosts: see the module; in the order in which they became so.
         indirect: by id, as of the last `refresh`.
         vouched_names: by id, of the members that have been indirect at some time.
+        misses_members: set it to ask for vouches although no rumour has named anyone out of reach.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class Reachability:
         self.hosts: dict[str, None] = {}
         self.indirect: dict[str, Indirect] = {}
         self.vouched_names: dict[str, str] = {}
+        self.misses_members = False
         self._members = members
         self._limit = limit
         self._claim_of = claim_of
@@ -177,7 +179,8 @@ class Reachability:
         if vouches:
             self._introduce_callable(peer)
         checksum = 0 if partner is None else partner.checksum
-        reach = Reach(peer in self.outbound_only, self._wants_vouches, checksum, vouches)
+        wants_vouches = self._wants_vouches or self.misses_members
+        reach = Reach(peer in self.outbound_only, wants_vouches, checksum, vouches)
         return {EXTENSION: vouching.pack_reach(reach)}
 
     def on_packet(self, packet: Packet) -> None:
@@ -211,8 +214,9 @@ class Reachability:
 
     def _list_for(self, peer: str) -> bytes:
         if peer not in self._lists:
-            # members with two-way links to this node most likely reach each other too
-            one_way = self.outbound_only.keys() | self.hosts.keys()
+            # Members with two-way links to this node most likely reach each other too. A dial-back
+            # takes seconds to fail, in which two newcomers would miss the start of a run by epochs.
+            one_way = self.cannot_be_called() | self.hosts.keys()
             direct = [n for n in self._direct() if n != peer and (n in one_way or peer in one_way)]
             forwarded = [
                 replace(vouch, hops=vouch.hops + 1)

@@ -96,6 +96,8 @@ class Company:
         here = [seat for seat in seats if self._is_present(seat)]
         self.present = frozenset(seat.node for seat in here)
         member.handoff.present = frozenset(seat.key for seat in here)
+        # A newcomer's seat always arrives, while a host may spend the rumour of it on others.
+        self._node.peers.reachability.misses_members = len(here) < len(seats)
         now = self._node.clock()
         is_heard = any(link.said.run for link in member.gossip.links.values())
         self._is_searching &= not is_heard and now - self._began_at < VOUCHING_S
@@ -103,7 +105,7 @@ class Company:
             member.gossip.roster.merge(replaced)
             member.wake()
         if not self.has_begun:
-            self.has_begun = self._may_begin(now)
+            self._gather(now)
         self._follow_waits()
         self._check_identity()
         self._check_if_too_late()
@@ -164,27 +166,32 @@ class Company:
         is_current = node.peers.incarnation_of(seat.node) <= seat.incarnation
         return is_current and ledger.is_member(seat.node) and not ledger.is_of_other_run(seat.node)
 
+    def _is_here(self, work: Work) -> bool:
+        """One that is only rumoured drops out again before a host vouches for it."""
+        return work.seat.node in self.present and work.seat.node in self._node.peers.trainers()
+
     def _has_joined(self, work: Work) -> bool:
         """One that has trained counts while it is away, unless it may merely not be known yet."""
         is_known = self._is_resumed or self._node.clock() - self._began_at > VOUCHING_S
-        # one that is only rumoured drops out again before a host vouches for it
-        is_here = work.seat.node in self.present and work.seat.node in self._node.peers.trainers()
+        is_here = self._is_here(work)
         return (work.has_joined and is_here) or (work.batches > 0 and (is_here or is_known))
 
-    def _may_begin(self, now: float) -> bool:
-        """Whether enough members have joined, and this one would not train ahead of them.
+    def _gather(self, now: float) -> None:
+        """Greet the others once enough of them are here, and begin once enough have greeted.
 
-        Members behind firewalls count each other as present only seconds after their relay does.
-        So a member that may be their relay lets one of them take the first step.
+        Members behind firewalls learn of each other seconds apart. If they greeted sooner, the
+        first to know of all would train ahead of the others.
         """
-        others, needed = self._member.progress.others.values(), self._sealing.members - 1
-        if sum(map(self._has_joined, others)) < needed:
+        member, needed = self._member, self._sealing.members - 1
+        others = member.progress.others.values()
+        if len(others) < needed:
             self._incomplete_at = now
-            return False
-        links = (link for peer, link in self._member.gossip.links.items() if peer in self.present)
-        may_relay = needed > 1 and any(link.is_one_way and link.said.calls for link in links)
-        is_first = not any(one.batches for one in others)
-        return not (may_relay and is_first and now - self._incomplete_at < VOUCHING_S)
+        # a member that cannot see all others must not keep them from beginning
+        is_overdue = now - self._incomplete_at > VOUCHING_S
+        is_under_way = self._is_resumed or any(one.batches for one in others)
+        if is_under_way or is_overdue or sum(map(self._is_here, others)) >= needed:
+            member.allow_greeting()
+        self.has_begun = sum(map(self._has_joined, others)) >= needed
 
     def _check_identity(self) -> None:
         incompatible = self._node.incompatible
@@ -305,9 +312,7 @@ class Company:
         if (short := self._sealing.members - len(self.present)) <= 0:
             others = self._member.progress.others.values()
             late = [one for one in others if not self._has_joined(one)]
-            if not late:
-                return "waiting for the members behind firewalls to begin"
-            return f"waiting for {_names(late)} to fetch the first model"
+            return f"waiting for {_names(late)} to fetch the first model and find the others"
         here = list_text(sorted(self.members[one] for one in self.present))
         text = f"waiting for {count_text(short, 'more member')}; here: {here}"
         if outdated := self._node.incompatible.outdated.values():

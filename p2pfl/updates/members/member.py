@@ -95,6 +95,7 @@ class Member(Holder):
         self._published = self._submitted = 0
         self._sent_at = math.inf
         self._followed: object = None
+        self._may_greet = False
 
     def _work(self) -> dict[str, Work]:
         seats = self.gossip.roster.seats | {self.seat.key: self.seat}
@@ -124,6 +125,7 @@ class Member(Holder):
         """Go on with the same weights in another run."""
         self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
         self.gossip.remedies = Remedies.NONE
+        self._may_greet = False
         self._open_next_stream()
 
     async def roll_back(self, weights: Vector, meeting: History) -> None:
@@ -197,6 +199,12 @@ class Member(Holder):
     def _publish(self, change: Change, content: Content) -> None:
         self.gossip.publish(change, pack_update(change.entry, content), self._node.clock())
 
+    def allow_greeting(self) -> None:
+        """Take note that this member is ready to begin, as soon as it has the first model."""
+        if not self._may_greet:
+            self._may_greet = True
+            self._follow()
+
     def _greet(self) -> None:
         """Open a stream with an empty update, by which all see that this member has their model."""
         work = self._work()[self.seat.key]._replace(batches=0)
@@ -268,7 +276,7 @@ class Member(Holder):
         self.handoff.remedies = gossip.remedies
         self.pace.on_members(len(members), sum(one.node < node.id for one in members))
         is_open = gossip.stream in gossip.replica.log.counts
-        if not (is_open or self.is_alone or gossip.is_catching_up):
+        if self._may_greet and not (is_open or self.is_alone or gossip.is_catching_up):
             self._greet()
             self.wake()
         if self._followed is not gossip.roster.seats:
