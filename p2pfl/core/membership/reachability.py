@@ -232,7 +232,7 @@ class Reachability:
         A vouch has no address, and a rumour reaches a given node only by chance. One that cannot be
         called would be cut off if its host died before that.
         """
-        if peer in self.outbound_only:
+        if peer in self.cannot_be_called():
             self._members.introduce(
                 [n for n in self._direct() if n not in self.outbound_only], peer
             )
