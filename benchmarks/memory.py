@@ -1,7 +1,7 @@
 """The peak memory of a node, against that of a plain loop and against the node's own estimate.
 
     python benchmarks/memory.py [--kinds task loop epochs] [--optimizers sgd adamw] [--nodes 2 4]
-                                [--weights 20e6] [--resume] [--json]
+                                [--weights 20e6] [--resume] [--common-steps] [--json]
 
 The peak is the highest resident memory of any of the swarm's processes, from its start to its exit,
 as Linux reports it. That includes evaluations, checkpoints and, for a task file or a loop by
@@ -49,6 +49,8 @@ def _start(group: Nodes, kind: str, ports: list[int], env: Mapping[str, str]) ->
         return
     options = {"name": f"n{number}", "state_dir": str(state_dir), "quiet": True, "mdns": False}
     options |= {"bind": "127.0.0.1", "port": port, "peers": peers}
+    if kind == "epochs":
+        options["train"] = {"common_steps": "BENCH_COMMON_STEPS" in env}
     steps, given = (_PLAIN_STEPS, {}) if kind == "plain" else (_LOOP_STEPS, options)
     command = [sys.executable, _TASK, str(steps), json.dumps(given), kind]
     process = subprocess.Popen(command, env=env)
@@ -111,11 +113,13 @@ def main() -> None:
     parser.add_argument("--nodes", nargs="+", type=int, default=[2, 4])
     parser.add_argument("--weights", type=float, default=20e6)
     parser.add_argument("--resume", action="store_true", help="measure a second run")
+    parser.add_argument("--common-steps", action="store_true", help="take them in `epochs`")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     args = parser.parse_args()
     rows = []
     for optimizer in args.optimizers:
         env = {"BENCH_OPTIMIZER": optimizer, "BENCH_WEIGHTS": str(args.weights)}
+        env |= {"BENCH_COMMON_STEPS": "1"} if args.common_steps else {}
         plain, _ = measure("plain", 1, env, resume=False)
         for kind, count in product(args.kinds, args.nodes):
             peak, status = measure(kind, count, env, resume=args.resume)
