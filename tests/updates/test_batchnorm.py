@@ -105,6 +105,17 @@ def test_a_small_difference_freezes_early_if_the_updates_differ_too(is_opposed, 
     assert announced == ["freeze_batchnorm", "common_steps"] * is_opposed
 
 
+def test_a_small_frozen_variance_has_no_rest_of_the_initial_one():
+    a, b = Site("a", 0, train={"freeze_batchnorm": True}), Site("b", 10)
+    for site in a, b:
+        site.norm.momentum = 0.1
+        site.norm.register_forward_pre_hook(lambda _, inputs: inputs[0] / 10)
+    Loops().together(a=a, b=b)
+    assert a.frozen
+    assert a.norm.running_var.tolist() == pytest.approx([0.01] * 4, rel=0.1)
+    assert a.norm.running_mean.tolist() == pytest.approx([0.5] * 4, rel=0.02)
+
+
 def test_one_member_forbids_freezing_for_all():
     _, b = Loops().together(a=Site("a", 0, train={"freeze_batchnorm": False}), b=Site("b", 10))
     assert not b.frozen

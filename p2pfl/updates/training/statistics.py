@@ -98,13 +98,14 @@ class RunningStatistics:
         present = sum(shares[key] for key in shares if key == handoff.me or key in handoff.present)
         return statistics_of(own, self._common, shares[handoff.me] / present)
 
-    def average_with(self, members: Collection[str]) -> Vector | None:
+    def average_with(self, members: Collection[str], own: Vector | None = None) -> Vector | None:
         """Send and return this member's part of an exact mean; all `members` must do the same."""
         handoff = self._handoff
         if self._vote.has_passed or not self._common.size:
             return None
-        with self._weights.lend(with_statistics=True) as (_, statistics):
-            own = statistics.copy()
+        if own is None:
+            with self._weights.lend(with_statistics=True) as (_, statistics):
+                own = statistics.copy()
         if not np.abs(own).max() <= WEIGHT_MAX:  # its next update reports that
             return None
         if Remedies.OLDER_NODE not in handoff.remedies:
@@ -127,13 +128,25 @@ class RunningStatistics:
                 self._judge(self._compared, updates_differ=updates_differ)
                 self._compared = None
         elif point > self._point and vote.is_open and len(handoff.present) > 1:
-            self._compared = self.average_with(handoff.present)
+            recent = self._layers.since_mark() if self._layers else None
+            self._compared = self.average_with(handoff.present, recent)
+        self._mark_if_due()
         self._steps += 1
         is_late = vote.has_passed and self._steps > _SKIPPED_MAX  # it has missed the comparison
         if self._cannot_clip and (self.is_comparing or is_late):
             vote.obstacle = _UNSEEN
         self._point = point
         vote.follow()
+
+    def _mark_if_due(self) -> None:
+        """Keep the first batches out of the statistics that may be frozen.
+
+        A twentieth of the initial variance of 1 can exceed a layer's true variance. Freezing that
+        cost a small convnet two points in a run of 300 steps.
+        """
+        layers, batches = self._layers, self._handoff.progress.own.batches
+        if layers and self._vote.is_open and 2 * batches >= layers.warm_up_batches:
+            layers.mark()
 
     def _judge(self, own: Vector, *, updates_differ: bool) -> None:
         """Ask for freezing if these statistics are far from the mean because of the data."""
