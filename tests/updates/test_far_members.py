@@ -115,12 +115,15 @@ def test_a_third_of_a_stale_update_comes_later_as_far_as_memory_allows(monkeypat
 
 @pytest.mark.parametrize("has_host", [False, *slow_cases(True)])
 def test_far_members_see_a_step_in_parts_and_the_result_has_it_once(has_host):
+    # Behind a host, one member begins a latency ahead, which lowers its weight early in the run.
+    at = 250 if has_host else 100
+
     def program(jump):
         weights, seen = np.zeros(3, np.float32), []
         with join(weights) as swarm:
-            for epoch in swarm.epochs(1, range(170), wait_for=2):
+            for epoch in swarm.epochs(1, range(at + 70), wait_for=2):
                 for _ in epoch:
-                    weights = swarm.mix(weights + np.float32([jump * (len(seen) == 100), 1, 1]))
+                    weights = swarm.mix(weights + np.float32([jump * (len(seen) == at), 1, 1]))
                     seen.append(weights[0])
         levels = np.array(seen)[1:][np.abs(np.diff(seen)) > 0.3]
         return levels, swarm.result()[0]

@@ -191,6 +191,8 @@ class Company:
         is_under_way = self._is_resumed or any(one.batches for one in others)
         if is_under_way or is_overdue or sum(map(self._is_here, others)) >= needed:
             member.allow_greeting()
+            if len(others) >= needed and not is_overdue:
+                member.links.expect_news()
         self.has_begun = sum(map(self._has_joined, others)) >= needed
 
     def _check_identity(self) -> None:

@@ -142,6 +142,10 @@ class Links:
                 self._calls[peer] = _Calls(math.ceil(_FIRST_BYTES / crowd**2))
                 self._spawn(self._converse(peer), name=f"updates {peer[:8]}")
 
+    def expect_news(self) -> None:
+        """Ask the neighbours that cannot call as often as just after an update."""
+        self._news_at = self._node.clock()
+
     def announce(self) -> None:
         """Wake the conversations that have something to say."""
         now = self._node.clock()
