@@ -105,11 +105,15 @@ def test_a_small_difference_freezes_early_if_the_updates_differ_too(is_opposed, 
     assert announced == ["freeze_batchnorm", "common_steps"] * is_opposed
 
 
+def shrink_inputs(_, inputs):
+    return inputs[0] / 10
+
+
 def test_a_small_frozen_variance_has_no_rest_of_the_initial_one():
     a, b = Site("a", 0, train={"freeze_batchnorm": True}), Site("b", 10)
     for site in a, b:
         site.norm.momentum = 0.1
-        site.norm.register_forward_pre_hook(lambda _, inputs: inputs[0] / 10)
+        site.norm.register_forward_pre_hook(shrink_inputs)
     Loops().together(a=a, b=b)
     assert a.frozen
     assert a.norm.running_var.tolist() == pytest.approx([0.01] * 4, rel=0.1)
