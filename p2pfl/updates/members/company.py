@@ -167,7 +167,7 @@ class Company:
         return is_current and ledger.is_member(seat.node) and not ledger.is_of_other_run(seat.node)
 
     def _is_here(self, work: Work) -> bool:
-        """One that is only rumoured drops out again before a host vouches for it."""
+        """Whether a member is heard or vouched for; one that is only rumoured may drop out."""
         return work.seat.node in self.present and work.seat.node in self._node.peers.trainers()
 
     def _has_joined(self, work: Work) -> bool:
