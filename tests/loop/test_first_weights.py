@@ -2,12 +2,15 @@
 
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from p2pfl.errors import RunError
+from p2pfl.sim.threads import sleep
+from tests.loop.epochs import add_host
 from tests.loop.programs import join
 
 
@@ -76,6 +79,32 @@ def test_a_member_may_lack_classes_if_the_others_keep_their_numbers(
     a, b = partial(begin, "a", network(), ours), partial(begin, "b", network(), theirs)
     assert isinstance(loops.together(a=a, b=b)[0], str) == is_refused
     assert "other classes in the loader" in caplog.text
+
+
+@pytest.mark.parametrize("has_host", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("classes", [["cat", "dog"], ["dog", "cat"]])
+def test_classes_are_compared_although_the_peers_met_before(loops, has_host, classes):
+    def member(name, folders):
+        data = TensorDataset(torch.zeros(4))
+        data.classes = folders
+        try:
+            with join(np.zeros(5, np.float32), name=name, wait_minutes=0.2) as swarm:
+                sleep(5.3)  # the script reads its data
+                swarm.epochs(1, DataLoader(data), wait_for=2)
+                return "begun"
+        except RunError as error:
+            return str(error)
+
+    if has_host:
+        loops.host("a"), loops.host("b")
+        loops.world.loop.call_at(0.1, add_host(loops))
+    ends = loops.together(a=partial(member, "a", ["cat", "dog"]), b=partial(member, "b", classes))
+    if classes == ["cat", "dog"]:
+        assert ends == ["begun", "begun"]
+    else:
+        assert "begun" not in ends
+        # behind a host, only the member that it refuses hears of the other classes
+        assert sum("other classes in the loader" in end for end in ends) == 2 - has_host
 
 
 def test_a_random_buffer_that_differs_is_named_during_the_wait(loops, caplog):

@@ -151,7 +151,10 @@ class Responder:
                 return None
             if isinstance(refusal, Refused) and refusal.reason is not Reason.SELF:
                 self.trust.record_fault(packet.sender, refusal.reason)
-            return self.rpc.packet(refusal, to=None)
+            reply = self.rpc.packet(refusal, to=None)
+            if isinstance(refusal, Busy) and (settings := self.rpc.settings.for_reply_to(packet)):
+                return replace(reply, extensions=settings)
+            return reply
         except Exception as error:
             self._record_bug("a request of", packet.sender, error)
             raise

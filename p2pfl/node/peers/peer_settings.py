@@ -1,7 +1,7 @@
 """Compares the model's settings with those of each peer, and keeps differing models apart.
 
-Settings ride on every request to a peer that reads extensions, and on the answer to a probe, for a
-peer behind a NAT. A peer whose settings differ stays a member, but no weights go to it or come from
+Settings ride on exchanges and probes to a peer that reads extensions, and on a probe's answer, for
+a peer behind a NAT. A peer whose settings differ stays a member, but no weights go to it or from
 it. A member without data has the settings of those that train, so that differing models do not mix
 through it either. A node of release 0.2 is not compared.
 """
@@ -14,9 +14,9 @@ from dataclasses import dataclass, field, replace
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.settings import Kind, Settings, Verdict, compare
+from p2pfl.core.parameters.settings import CLASSES, Kind, Settings, Verdict, compare
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Packet
+from p2pfl.core.wire.messages import Packet, ShareUpdates
 from p2pfl.errors import WireError
 from p2pfl.node.peers.incompatible import named
 from p2pfl.node.recorder import Recorder
@@ -65,6 +65,20 @@ class PeerSettings:
         ours = self._ours()
         self._has_told |= bool(ours.items)
         return {EXTENSION: ours.encoded} if self._has_told else {}
+
+    def for_first_updates(self) -> dict[str, bytes]:
+        """Return the settings for a run's first call to a peer, if they have a loader's classes.
+
+        The script gives its loader after `join`, when the peers may have compared their settings
+        already. The next probe could come after the run, since busy peers are not probed.
+        """
+        has_classes = any(one.name == CLASSES for one in self._ours().items)
+        return self.extensions() if has_classes else {}
+
+    def for_reply_to(self, request: Packet) -> dict[str, bytes]:
+        """Return the settings that answer a peer's `for_first_updates`, so that both compare."""
+        is_asked = isinstance(request.body, ShareUpdates) and EXTENSION in request.extensions
+        return self.extensions() if is_asked else {}
 
     def on_packet(self, packet: Packet) -> None:
         """Note the sender's settings; without any, the last ones hold until it restarts."""

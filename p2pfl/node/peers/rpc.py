@@ -280,6 +280,8 @@ class Rpc:
             found |= self.state.rule.extensions(body, request, self.clock())
             if isinstance(body, _WITH_SETTINGS):
                 found |= self.settings.extensions()
+            elif request is not None:
+                found |= self.settings.for_reply_to(request)
             if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
                 found |= self.state.link_policy.meter.load.extensions()
             if age := self.state.new_data_age:

@@ -58,6 +58,7 @@ class _Calls:
 
     Attributes:
         are_through: the latest was answered.
+        have_told_settings: one that could carry the model's settings was answered.
         patience_s: how long the next may go without progress.
         backoff_s: takes its place after a timeout, until a call is answered. Were it kept for
             longer, it would grow without end on a line that loses messages.
@@ -68,6 +69,7 @@ class _Calls:
     most_bytes: int
     due: Signal = field(default_factory=Signal)
     are_through: bool = False
+    have_told_settings: bool = False
     patience_s: float = 4 * IDLE_S
     backoff_s: float = 0.0
     window: Window = field(default_factory=Window)
@@ -242,9 +244,10 @@ class Links:
         entries = (unpack_update(one).entry for one in message.updates if link.own_window)
         carried = {entry.stream: entry.number for entry in entries}
         link.sent |= carried
-        result = await node.rpc.call(
-            peer, request, max(calls.patience_s, calls.backoff_s) + transfer_s
-        )
+        tells_settings = not calls.have_told_settings and node.peers.reads_extensions(peer)
+        settings = node.rpc.settings.for_first_updates() if tells_settings else None
+        timeout_s = max(calls.patience_s, calls.backoff_s) + transfer_s
+        result = await node.rpc.call(peer, request, timeout_s, extensions=settings)
         reply = result.body
         if result.failure is not None or not isinstance(reply, SharedUpdates):
             link.has_failed, link.told, calls.are_through = True, None, False
@@ -256,6 +259,7 @@ class Links:
             self._after_message(link.said)
             return False
         calls.are_through, link.is_failing = True, False
+        calls.have_told_settings |= tells_settings
         if message.updates:
             link.lost_calls, self._news_at = 0, node.clock()  # the others' are about to follow
         calls.window.on_call(result.seconds, sum(map(len, message.updates)))
