@@ -156,7 +156,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 
 bench: install  ## the benchmarks of docs/benchmarks.md that need no data of yours
 	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free ddp-by-speed-free epochs \
-		--more-epochs 5 6 --seeds 551 552 553
+		--more-epochs 5 --seeds 551 552 553
 	@for script in recipes crowd race departures privacy report_auc exchange footprint memory models simulator engines staleness; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/board.py --without stages
