@@ -280,7 +280,7 @@ class Rpc:
             found |= self.state.rule.extensions(body, request, self.clock())
             if isinstance(body, _WITH_SETTINGS):
                 found |= self.settings.extensions()
-            elif request is not None:
+            elif request is not None and isinstance(request.body, ShareUpdates):
                 found |= self.settings.for_reply_to(request)
             if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
                 found |= self.state.link_policy.meter.load.extensions()
