@@ -13,5 +13,5 @@
     checkpoints.py  torch checkpoints of 0.1
     sweeps.py       the finished runs of earlier sweeps
 
-An old name stands only for something of equal meaning; docs/upgrading.md lists the rest.
+An old name stands only for something of equal meaning; CHANGELOG.md lists the rest.
 """

@@ -61,8 +61,8 @@ def test_the_manual_promises_no_more_of_the_core_than_extensions_import(tmp_path
 
 
 def gone_names():
-    """The paths in the tables of Python names that the upgrade page gives up."""
-    page = (HERE.parents[1] / "docs/upgrading.md").read_text("utf-8")
+    """The paths in the tables of Python names that the changelog gives up."""
+    page = (HERE.parents[1] / "CHANGELOG.md").read_text("utf-8")
     section = page.partition("### Python names without a successor")[2]
     for module, listed in re.findall(r"^\| `([\w.]+)` \|([^|]*)\|", section, re.MULTILINE):
         members = re.findall(r"`([\w.]+)(\(?)", listed) or [("", "")]
@@ -74,7 +74,7 @@ def is_below(line, path):
     return re.match(re.escape(path) + ("" if path.endswith("(") else r"($|[.(])"), name)
 
 
-def test_what_0_1_documented_works_or_is_on_the_upgrade_page():
+def test_what_0_1_documented_works_or_is_in_the_changelog():
     lines = (HERE / "0.1/surface.txt").read_text().splitlines()
     broken = [line for line in lines if problem(line) and not line.startswith(TRANSLATED)]
     gone = list(gone_names())
