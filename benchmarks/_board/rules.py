@@ -1,4 +1,27 @@
-"""The rules of learning that the board can switch off. A deleted rule loses its line here."""
+"""The rules of learning that the board can switch off. A deleted rule loses its line here.
+
+docs/benchmarks.md has what most of them gain. Those below have no measured gain in accuracy, but a
+test shows the fault that each prevents. Three of them have no switch.
+
+- `clip`: where nodes sleep and the loss is flat, their models would lie much farther apart
+  (tests/sim/test_invariants.py).
+- `leak`: unequal speeds would bias the result more (the same file).
+- `momentum.MEMORY_STEPS`: short cycles would resonate with the optimizer's momentum, and diverge
+  (tests/sim/test_convex.py).
+- `plain-sgd`, which exempts steps without momentum from that span: table sites that run briefly
+  each day would find less of a class that one of them has (tests/sim/test_month.py).
+- `momentum.UNMIXED_CYCLES`: a node that is cut off would multiply its learning rate for good
+  (tests/core/update/test_momentum.py).
+- `repeats`: nodes that do not train would send equal models again and again
+  (tests/node/test_repeats.py).
+- The reply `Busy` of a node whose CPU budget is spent: many callers would take most of its CPU
+  time (tests/core/cycle/test_pace.py).
+- `link-load`: busy machines would compress on a fast link, which makes them busier
+  (tests/core/links/test_cpu_load.py).
+
+The simulator has no CPU time, so judge a rule that depends on it by
+`two_machines.py p2pfl --without RULE`.
+"""
 
 from __future__ import annotations
 
