@@ -297,7 +297,8 @@ def invite(
 ) -> None:
     """Write the invitation to a study, or print one to the swarm of this device's node.
 
-    STUDY is a file from `p2pfl study`. Its invitation holds the study, a new key and the hosts.
+    STUDY is a file from `p2pfl study`. Its invitation holds the study, its key and the hosts.
+    Inviting again to an unchanged study on this computer gives the same key.
 
     That of a node holds the swarm's name, its key if any, the model's digest and the node's
     addresses. Name the node, or give the same options as to `p2pfl node`; it must have been
