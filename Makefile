@@ -154,11 +154,12 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.sim.seal_fuzz --seeds $(SEEDS) --jobs 2
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
-bench: install  ## the benchmarks of docs/benchmarks.md that need no data of yours
+bench: install  ## the main benchmarks of docs/benchmarks.md
 	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free ddp-by-speed-free epochs \
 		--more-epochs 5 --seeds 551 552 553
-	@for script in recipes crowd race departures privacy report_auc exchange footprint memory models simulator engines staleness; do \
+	@for script in recipes crowd skew race departures privacy report_auc exchange footprint memory models simulator engines staleness; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
+	$(BIN)/python benchmarks/crowd.py 16 --steps 1500 --seeds 741
 	$(BIN)/python benchmarks/board.py --without stages
 	$(BIN)/python benchmarks/sealing.py --from 8700
 	$(BIN)/python benchmarks/sums.py --from 200

@@ -5,6 +5,8 @@ Run: python benchmarks/report_auc.py
 
 from __future__ import annotations
 
+import argparse
+
 import numpy as np
 
 from p2pfl.products.tables.model.figures.measuring import of_two_classes
@@ -35,6 +37,7 @@ def exact_auc(sites: list[tuple[np.ndarray, np.ndarray]]) -> float:
 
 def main() -> None:
     """Print one line for each case."""
+    argparse.ArgumentParser(description=__doc__).parse_args()
     rng = np.random.default_rng(1)
     for name, (sizes, means) in CASES.items():
         shapes = list(zip(sizes, means, strict=True))
