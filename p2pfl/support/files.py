@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
+from p2pfl.support.system import retry_while_in_use
 
 FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""
@@ -20,6 +21,15 @@ def open_nonblocking(path: Path) -> BinaryIO:
         OSError: it cannot be read.
     """
     return open(path, "rb", opener=_without_waiting)
+
+
+def open_replaceable(path: Path) -> BinaryIO:
+    """Open, like `open_nonblocking`, a file that a running node may be replacing just now.
+
+    Raises:
+        OSError: it cannot be read.
+    """
+    return retry_while_in_use(lambda: open_nonblocking(path))
 
 
 def _without_waiting(name: str, flags: int) -> int:

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from p2pfl.lan.storage.checkpoint_file import HEADER_BYTES_MAX, METADATA
-from p2pfl.support.files import open_nonblocking
+from p2pfl.support.files import open_replaceable
 
 KEY = "privacy"
 NONE = "none"
@@ -53,7 +53,7 @@ def weakest(marks: Iterable[str]) -> str:
 def read(path: Path) -> str | None:
     """The mark of a safetensors file; None if its header cannot be read."""
     try:
-        with open_nonblocking(path) as file:
+        with open_replaceable(path) as file:
             length = min(int.from_bytes(file.read(8), "little"), HEADER_BYTES_MAX)
             return str(json.loads(file.read(length))[METADATA].get(KEY, UNKNOWN))
     except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError):

@@ -5,17 +5,20 @@ Crashes: tests/lan/test_killed.
 
 from __future__ import annotations
 
+import errno
 import itertools
 import json
 import subprocess
 import sys
 import threading
 import tracemalloc
+from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import fields, replace
 from hashlib import blake2b
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -44,6 +47,7 @@ from p2pfl.lan.storage.checkpoint_file import (
 )
 from p2pfl.lan.storage.export import export
 from p2pfl.ports import OPTIMIZER, Checkpoint
+from p2pfl.support import files, system
 from tests.platforms import needs_posix
 
 NODE = "0123456789abcdef" * 2
@@ -507,6 +511,24 @@ def test_exports_while_a_node_saves_all_the_time_are_whole_and_at_most_one_save_
         saving.join()
     # between the two renames of a save only the previous one can be seen
     assert all(later >= earlier - 1 for earlier, later in itertools.pairwise(ages))
+
+
+def test_an_export_on_windows_waits_for_a_checkpoint_that_is_being_renamed(tmp_path, monkeypatch):
+    layout = Layout((Entry("w", (10,)),))
+    store(tmp_path, layout).save(state(7, layout))
+    opened, tries = files.open_nonblocking, Counter()
+
+    def denied_at_first(path):
+        tries[path] += 1
+        if tries[path] % 2:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return opened(path)
+
+    monkeypatch.setattr(files, "open_nonblocking", denied_at_first)
+    monkeypatch.setattr(system, "sys", SimpleNamespace(platform="win32"))
+    monkeypatch.setattr(system, "_IN_USE_PAUSE_S", 0)
+    assert export(tmp_path, tmp_path / "m.safetensors").saved.age == 7
+    assert tries[tmp_path / NEWEST] >= 2
 
 
 @pytest.mark.parametrize(
