@@ -220,3 +220,27 @@ def test_running_statistics_end_as_the_mean_of_the_members():
 
     result = one_result(a=partial(member, 2.0, 900), b=partial(member, 10.0, 100))
     assert result == pytest.approx(4, abs=0.1)
+
+
+def test_a_small_members_statistics_move_the_common_ones_only_by_its_share():
+    """The exact means at barriers and at the end would hide a wrong share between them."""
+    torch = pytest.importorskip("torch")
+    seen = []
+
+    def member(mean, rows, name):
+        model = torch.nn.BatchNorm1d(1, momentum=0.5)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        unfrozen = {"freeze_batchnorm": False}
+        with join(model, optimizer, name=name, samples=rows, train=unfrozen) as swarm:
+            for epoch in swarm.epochs(1, range(40), wait_for=2):
+                for _ in epoch:
+                    optimizer.zero_grad()
+                    model(torch.tensor([[mean - 1], [mean + 1]])).sum().backward()
+                    optimizer.step()
+                    swarm.step()
+                    with swarm.mixed():
+                        seen.append(model.running_mean.item())
+        return model.running_mean.item()
+
+    one_result(a=partial(member, 2.0, 900), b=partial(member, 10.0, 100))
+    assert 3 < max(seen) < 7
