@@ -5,7 +5,8 @@
     python benchmarks/skew.py batchnorm --runners epochs --commit main
 
 All runners get the same batches, and the swarms run in virtual time. Each score is that of the
-model at the end, and not of the best one on the way.
+model at the end, and not of the best one on the way. Each case runs at its own step time, and at
+25 ms a step, where an update covers fewer steps.
 
     pooled                    one machine with the batches of all devices
     epochs, gossip, lockstep  the three modes of p2pfl
@@ -56,7 +57,7 @@ class Runs:
         if runner in MODES:
             return self._once(self._package, "in_swarm", case, seed, runner, self._options)
         if runner == "pooled":
-            return self._once("", "pooled", case, seed)
+            return self._once("", "pooled", case._replace(step_s=0), seed)
         rounds = case.steps / SHORT_ROUND_STEPS
         if runner == "fedavg":
             rounds = self.figures(case, "epochs", seed)["MB"] / runners.round_megabytes(case)
@@ -79,8 +80,9 @@ def _row(runner: str, runs: list[Figures]) -> dict[str, Any]:
     return {"runner": runner, **means, "by seed": each if len(runs) > 1 else None}
 
 
-def rows_of(name: str, runs: Runs, options: argparse.Namespace) -> Iterator[dict[str, Any]]:
-    case = CASES[name]
+def rows_of(
+    name: str, case: Case, runs: Runs, options: argparse.Namespace
+) -> Iterator[dict[str, Any]]:
     for runner in options.runners:
         progress(f"{name}, {runner}")
         yield _row(runner, [runs.figures(case, runner, seed) for seed in options.seeds])
@@ -96,6 +98,7 @@ def parse() -> argparse.Namespace:
     add("cases", nargs="*", metavar="CASE", default=list(SMALL), help=", ".join(CASES))
     add("--runners", nargs="+", choices=RUNNERS, default=RUNNERS, metavar="RUNNER")
     add("--seeds", nargs="+", type=int, default=[901, 902, 903])
+    add("--step-ms", nargs="+", type=float, default=[0, 25], help="0 is the case's own step time")
     add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="configure the nodes")
     add("--commit", help="run the nodes of this commit; by default those of this tree")
     add("--results", type=Path, default=ROOT / "runs/skew.jsonl", help="keeps finished runs")
@@ -103,6 +106,8 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if unknown := set(options.cases) - CASES.keys():
         parser.error(f"no case '{min(unknown)}', there are {', '.join(CASES)}")
+    if min(options.step_ms) < 0:
+        parser.error("--step-ms must not be negative")
     return options
 
 
@@ -111,9 +116,12 @@ def main() -> None:
     with checked_out(options.commit) as checkout:
         runs = Runs(checkout, Results(options.results), options.set)
         for name in options.cases:
-            tables[name] = list(rows_of(name, runs, options))
-            print(f"{name}; seeds", *options.seeds)
-            print(table(tables[name]), "", sep="\n", flush=True)
+            for step_s in dict.fromkeys(ms / 1000 or CASES[name].step_s for ms in options.step_ms):
+                case = CASES[name]._replace(step_s=step_s)
+                title = name if case == CASES[name] else f"{name} at {1000 * step_s:g} ms"
+                tables[title] = list(rows_of(title, case, runs, options))
+                print(f"{name}; steps of {1000 * step_s:g} ms; seeds", *options.seeds)
+                print(table(tables[title]), "", sep="\n", flush=True)
     finish(tables, as_json=options.json, packages=["numpy", "torch"])
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from statistics import fmean
 from typing import Any
@@ -13,7 +13,7 @@ from _shared.results import Figures
 from _skew.cases import Case
 from _skew.work import MODELS, Data, data_of
 from torch import Tensor, nn
-from torch.optim.lr_scheduler import ConstantLR, CosineAnnealingLR
+from torch.optim.lr_scheduler import ConstantLR, CosineAnnealingLR, LRScheduler
 
 import p2pfl
 from p2pfl import testing
@@ -30,16 +30,24 @@ class Script:
 
     def __init__(self, case: Case, data: Data, seed: int, rank: int) -> None:
         torch.manual_seed(seed)
-        self.model = MODELS[case.model]()
+        self.case = case
+        self.model = self.new_model()
         self.optimizer = _OPTIMIZERS[case.optimizer](self.model.parameters(), case.rate, fused=True)
-        self.scheduler = (
-            CosineAnnealingLR(self.optimizer, case.steps)
-            if case.has_cosine
-            else ConstantLR(self.optimizer, 1)
-        )
+        self.scheduler = self.new_scheduler()
         self.rows = data.shards[rank]
         self.batches = self._batches(case.batch_size, np.random.default_rng([seed, rank]))
         self._data = data
+
+    def new_model(self) -> nn.Module:
+        return MODELS[self.case.model]()
+
+    def new_scheduler(self) -> LRScheduler:
+        if self.case.has_cosine:
+            return CosineAnnealingLR(self.optimizer, self.case.steps)
+        return ConstantLR(self.optimizer, 1)
+
+    def losses(self, x: Tensor, y: Tensor) -> Tensor:
+        return nn.functional.cross_entropy(self.model(x), y, reduction="none")
 
     def _batches(self, size: int, rng: np.random.Generator) -> Iterator[np.ndarray]:
         while True:
@@ -48,8 +56,7 @@ class Script:
     def step(self, rows: np.ndarray, row_weights: Tensor | float = 1.0) -> None:
         x, y = (column[rows] for column in self._data.train)
         self.optimizer.zero_grad()
-        losses = nn.functional.cross_entropy(self.model(x), y, reduction="none")
-        (row_weights * losses).mean().backward()
+        (row_weights * self.losses(x, y)).mean().backward()
         self.optimizer.step()
 
     def values(self) -> list[Tensor]:
@@ -65,6 +72,9 @@ class Script:
         return 100 * (predicted == y).double().mean().item()
 
 
+ScriptsOf = Callable[[Any, int], list[Script]]
+
+
 def _scripts(case: Case, seed: int) -> list[Script]:
     torch.set_num_threads(1)
     data = data_of(case, seed)
@@ -76,9 +86,9 @@ def _shares(scripts: list[Script]) -> Tensor:
     return rows / rows.sum()
 
 
-def pooled(case: Case, seed: int) -> Figures:
+def pooled(case: Case, seed: int, scripts_of: ScriptsOf = _scripts) -> Figures:
     """One machine takes a batch of every device in each step, weighted by that device's rows."""
-    first, *_ = scripts = _scripts(case, seed)
+    first, *_ = scripts = scripts_of(case, seed)
     row_weights = case.devices * _shares(scripts).repeat_interleave(case.batch_size)
     for _ in range(case.steps):
         first.step(np.concatenate([next(script.batches) for script in scripts]), row_weights)
@@ -107,9 +117,11 @@ def fedavg(case: Case, seed: int, rounds: int) -> Figures:
     return {"accuracy": scripts[0].accuracy(), "MB": rounds * round_megabytes(case)}
 
 
-def in_swarm(case: Case, seed: int, mode: str, options: Mapping[str, Any]) -> Figures:
+def in_swarm(
+    case: Case, seed: int, mode: str, options: Mapping[str, Any], scripts_of: ScriptsOf = _scripts
+) -> Figures:
     """Simulate "epochs", "gossip" or "lockstep"; gossip scores the mean of its devices' results."""
-    scripts = _scripts(case, seed)
+    scripts = scripts_of(case, seed)
     if mode == "lockstep":
         options = {"members": case.devices, "steps": case.steps, **options}
 

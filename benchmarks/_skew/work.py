@@ -73,24 +73,31 @@ def class_shares(split: str, devices: int, classes: int, rng: np.random.Generato
 
 def _scanned(x: Tensor, owners: np.ndarray, devices: int) -> Tensor:
     """Give each device's images a contrast and a brightness of their own."""
-    level = torch.linspace(-1, 1, devices)[owners].view(-1, 1, 1, 1)
+    level = torch.linspace(-1, 1, devices)[owners].view(-1, *[1] * (x.ndim - 1))
     return x * (1 + level / 2) + level
 
 
 def data_of(case: Case, seed: int) -> Data:
-    rng = np.random.default_rng(seed)
     torch.manual_seed(seed)
     if case.model == "graphs":
         (x, y), (test_x, test_y) = graphs(case.devices * case.steps * case.batch_size), graphs(2000)
     else:
         x, y = fashion("train", is_small=case.model != "lenet")
         test_x, test_y = fashion("t10k", is_small=case.model != "lenet")
-    shares = class_shares(case.split, case.devices, int(y.max()) + 1, rng)
+    return dealt((x, y), (test_x, test_y), case.split, case.devices, seed)
+
+
+def dealt(
+    train: tuple[Tensor, Tensor], test: tuple[Tensor, Tensor], split: str, devices: int, seed: int
+) -> Data:
+    """Divide the training rows between the devices, by their labels."""
+    (x, y), (test_x, test_y), rng = train, test, np.random.default_rng(seed)
+    shares = class_shares(split, devices, int(y.max()) + 1, rng)
     owners = (rng.random(len(y)) > shares.cumsum(0)[:-1, y.numpy()]).sum(0)
-    if case.split == "scanners":
-        x = _scanned(x, owners, case.devices)
-        test_x = _scanned(test_x, np.arange(len(test_y)) % case.devices, case.devices)
-    shards = [np.flatnonzero(owners == rank) for rank in range(case.devices)]
+    if split == "scanners":
+        x = _scanned(x, owners, devices)
+        test_x = _scanned(test_x, np.arange(len(test_y)) % devices, devices)
+    shards = [np.flatnonzero(owners == rank) for rank in range(devices)]
     return Data((x, y), (test_x, test_y), shards)
 
 

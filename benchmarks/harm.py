@@ -1,0 +1,150 @@
+"""Searches for ordinary scripts that the defaults make worse.
+
+    python benchmarks/harm.py                       60 scripts, in runs by epochs
+    python benchmarks/harm.py --mode gossip         the same, against plain gossip
+    python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
+    python benchmarks/harm.py --commit main
+
+A script is drawn from its number: the model and its norm, the data and their split, the optimizer,
+the devices and their link. It is dropped if pooled training scores under 60. Otherwise it runs in
+virtual time, with the defaults and with the remedies off. A score is an accuracy in percent, or
+100 times R². The worst of many single runs is mostly chance, so losses are repeated on further
+seeds, and only those count as confirmed.
+
+Finished runs are kept, and used again while the code is the same. The images are Debian's
+dataset-fashion-mnist.
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import logging
+import shlex
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from _harm.draws import draw
+from _harm.scripts import scripts_of
+from _shared.commit import ROOT, Checkout, checked_out
+from _shared.report import finish, progress, table
+from _shared.results import Figures, Results, difference, digest, join_options, resumable
+from _skew import runners
+
+from p2pfl.errors import RunError, TaskError
+
+REMEDIES_OFF = {
+    "epochs": ["train.common_steps=false", "train.freeze_batchnorm=false"],
+    "gossip": ["train.momentum=0"],  # which turns the other stages of the update rule off too
+}
+LEARNT = 60
+
+
+def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures:
+    """Train one script, in the process that has imported the package under test."""
+    logging.getLogger("p2pfl").setLevel(logging.ERROR)
+    torch.set_flush_denormal(True)
+    script, seed = draw(number), 1000 * number + repeat
+    if mode == "pooled":
+        return runners.pooled(script, seed, scripts_of)
+    try:
+        return runners.in_swarm(script, seed, mode, join_options(keys), scripts_of)
+    except (RunError, TaskError) as error:
+        print(f"script {number} scores 0 with {' '.join(keys) or 'the defaults'}: {error}")
+        return {"accuracy": 0.0}
+
+
+class Search:
+    """Measures each run once."""
+
+    def __init__(self, checkout: Checkout, options: argparse.Namespace) -> None:
+        self._checkout, self._results, self._options = checkout, Results(options.results), options
+        folders = (ROOT / "benchmarks" / name for name in ("_harm", "_skew"))
+        self._scripts = digest(file for folder in folders for file in folder.glob("*.py"))
+        self._package = digest(checkout.folder.rglob("*.py"))
+
+    def score(self, number: int, repeat: int, mode: str, keys: Sequence[str] = ()) -> float:
+        call = number, repeat, mode, keys
+        run = {"call": call, "code": self._scripts + self._package * (mode != "pooled")}
+        if (found := self._results.find(run)) is None:
+            found = self._checkout.call(measure, *call)
+            self._results.add(run, found)
+        return found["accuracy"]
+
+    def pair(self, number: int, repeat: int) -> tuple[float, float]:
+        """Return the scores with the defaults, and with the remedies off."""
+        mode, keys = self._options.mode, self._options.set
+        off = [*keys, *REMEDIES_OFF[mode]]
+        return self.score(number, repeat, mode, keys), self.score(number, repeat, mode, off)
+
+    def first_look(self) -> list[dict[str, Any]]:
+        rows = []
+        numbers = itertools.count(self._options.first)
+        learnt = (one for one in numbers if self.score(one, 0, "pooled") >= LEARNT)
+        for number in itertools.islice(learnt, self._options.count):
+            progress(f"{len(rows) + 1} of {self._options.count}, script {number}: {draw(number)}")
+            on, off = self.pair(number, 0)
+            scores = {"pooled": self.score(number, 0, "pooled"), "off": off, "defaults": on}
+            rows.append({"script": number, **scores, "gain": on - off})
+        return sorted(rows, key=lambda row: row["gain"])
+
+    def confirm(self, number: int) -> dict[str, Any]:
+        progress(f"script {number} on further seeds")
+        pairs = (self.pair(number, 1 + repeat) for repeat in range(self._options.repeats))
+        return {"script": number, **_gain(pairs)}
+
+
+def _gain(pairs: Iterable[tuple[float, float]]) -> dict[str, Any]:
+    gain, error = difference(*zip(*pairs, strict=True))
+    return {"gain": gain, "standard error": error}
+
+
+def _command(number: int, options: argparse.Namespace) -> str:
+    words = ["--first", str(number), "--count", "1", "--mode", options.mode]
+    words += ["--commit", options.commit] if options.commit else []
+    words += ["--set", *options.set] if options.set else []
+    return f"python benchmarks/harm.py {shlex.join(words)}"
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--mode", choices=REMEDIES_OFF, default="epochs")
+    add("--first", type=int, default=1000, help="the number of the first script")
+    add("--count", type=int, default=60, help="so many scripts that pooled training learns")
+    add("--repeat-above", type=float, default=2, metavar="POINTS", help="repeat larger losses")
+    add("--repeats", type=int, default=3, help="on so many further seeds")
+    add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="configure the nodes")
+    add("--commit", help="run the nodes of this commit; by default those of this tree")
+    add("--results", type=Path, default=ROOT / "runs/harm.jsonl", help="keeps finished runs")
+    add("--json", action="store_true", help="one JSON object as the last line")
+    options = parser.parse_args()
+    if min(options.count, options.repeats, options.first + 1) < 1:
+        parser.error("--count and --repeats must be at least 1, and --first at least 0")
+    return options
+
+
+def main() -> None:
+    options = parse()
+    with checked_out(options.commit) as checkout:
+        search = Search(checkout, options)
+        rows = search.first_look()
+        mean = {"scripts": len(rows), **_gain((row["defaults"], row["off"]) for row in rows)}
+        print(table(rows), table([mean]), sep="\n\n", end="\n\n", flush=True)
+        losses = (row["script"] for row in rows if -row["gain"] > options.repeat_above)
+        repeated = sorted(map(search.confirm, losses), key=lambda row: row["gain"])
+    if repeated:
+        print(f"on {options.repeats} further seeds", table(repeated), "", sep="\n")
+    for number in (row["script"] for row in repeated):
+        print(f"{draw(number)}\n    {_command(number, options)}")
+    figures = {"scripts": rows, "mean": mean, "repeated": repeated}
+    finish(figures, as_json=options.json, packages=["numpy", "torch"])
+
+
+if __name__ == "__main__":
+    with resumable():
+        main()
