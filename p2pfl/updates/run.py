@@ -47,7 +47,7 @@ from p2pfl.updates.members.guests import Guests
 from p2pfl.updates.members.meetings import Meetings
 from p2pfl.updates.members.member import Member
 from p2pfl.updates.members.quota import Quota, quota_for
-from p2pfl.updates.members.start import first_replica, own_seat, starting_run
+from p2pfl.updates.members.start import first_remedies, first_replica, own_seat, starting_run
 from p2pfl.updates.replication.handoff import Cycle, Draft, ForGuests, OwnStatistics, ToNode
 from p2pfl.updates.replication.holder import BUSY_S
 from p2pfl.updates.replication.inbox import Lock, NoLock
@@ -123,6 +123,7 @@ class PlannedRun(SealedRun):
         )
         self._sealing = sealing = self.sealer.sealing
         run, seal = sealing.ledger.own.run, sealing.ledger.own.result
+        remedies = first_remedies(node, Remedies(earlier.remedies), is_same_run=earlier.run == run)
         earlier = earlier if earlier.run == run else Saved()
         ended = seal if seal and seal.is_partial and seal.candidate.run == run else None
         if charged := quota_for(node, run):
@@ -141,7 +142,7 @@ class PlannedRun(SealedRun):
         )
         self.handoff, replica = member.handoff, member.gossip.replica
         member.gossip.run, member.on_change = run, self._on_change
-        member.add_remedies(Remedies(earlier.remedies))
+        member.add_remedies(remedies)
         self.progress = member.progress
         self.quota = Quota(node, self.progress, charged) if charged else None
         # by name, since a member with a restored backup goes on under a new id
@@ -278,7 +279,7 @@ class PlannedRun(SealedRun):
         is_last = snapshot is self._last.snapshot and self._last.digest
         model = is_last or model_digest(self._node.layout.digest, snapshot.weights)
         seats, carry = tuple(gossip.roster.seats.values()), snapshot.carry.astype("<f4").tobytes()
-        remedies = gossip.remedies.asked.value
+        remedies = gossip.remedies.kept
         text = as_text(Saved(self.number, seats, snapshot.history, model, carry, remedies))
         provenance = replace(
             saved.provenance, progress=text, score_history=self.scores.as_text(), has_mean=False

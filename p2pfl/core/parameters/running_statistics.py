@@ -15,9 +15,6 @@ from p2pfl.core.parameters.parameters import SQRT, Layout, Vector
 
 DIFFERENT = 0.04
 """A larger `spread` shows different data. IID data have up to 0.02 from 30 % of a run on."""
-HARMFUL = 0.01
-"""Different data do harm from this `spread` on. A pretrained ResNet-18 with separate classes had
-0.014, and freezing its statistics gained it 20 points of accuracy."""
 _EPSILON, _MOMENTUM = 1e-5, 0.1  # torch's defaults
 _WINDOW_STEPS = 50
 _CLEARLY_DIFFERENT = 0.08
@@ -67,5 +64,5 @@ class StatisticsWatch:
         if self._windows_apart > 1:  # a single window may have a newcomer's catch-up
             self._warn(
                 "the members' BatchNorm statistics differ, so the result may score poorly; train "
-                "by epochs, which freezes them, or use GroupNorm"
+                "by epochs, which corrects them, or use GroupNorm"
             )

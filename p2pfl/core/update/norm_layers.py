@@ -1,4 +1,4 @@
-"""What a run by epochs needs of a learner's norm layers, to freeze their running statistics."""
+"""What a run by epochs needs of a learner's norm layers, to correct or to freeze them."""
 
 from __future__ import annotations
 
@@ -7,8 +7,34 @@ from typing import Protocol
 from p2pfl.core.parameters import Vector
 
 
+class BatchNorms(Protocol):
+    """The layers that normalise by their batch in training, with so many `channels` each."""
+
+    channels: list[int]
+
+    def apply(self) -> None:
+        """Measure and correct their batches from now on."""
+
+    def remove(self) -> None:
+        """Undo `apply`, but keep the measurements and the correction."""
+
+    def take_statistics(self) -> Vector:
+        """Return their inputs' means and deviations since the last call, (2, all channels)."""
+
+    def correct_by(self, correction: Vector) -> None:
+        """Set the shifts and the scales of the normalised batches, (2, all channels)."""
+
+
 class NormLayers(Protocol):
     """The layers whose running statistics are shared."""
+
+    @property
+    def batch_norms(self) -> BatchNorms | None:
+        """Those of them that can be corrected."""
+
+    @property
+    def can_freeze(self) -> bool:
+        """Whether eval mode is known to freeze all shared buffers."""
 
     @property
     def warm_up_batches(self) -> float:

@@ -6,16 +6,16 @@ The layers really are in that mode, since a model that is compiled already would
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
-from typing import Any
 
 import numpy as np
 from torch import nn
-from torch.nn.modules.batchnorm import _NormBase
+from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.pytorch.bus import download
+from p2pfl.learning.pytorch.corrected_norms import CorrectedNorms
 from p2pfl.learning.pytorch.norms import STATISTICS
+from p2pfl.learning.pytorch.overrides import Overrides
 
 _REMAINING_MAX = 0.5
 """If more remains of the marked statistics, too few batches have followed to stand alone."""
@@ -24,18 +24,22 @@ _REMAINING_MAX = 0.5
 class SharedNorms:
     """The `NormLayers` of a torch module."""
 
-    def __init__(self, buffers: Sequence[tuple[_NormBase, str]]) -> None:
+    def __init__(self, buffers: Sequence[tuple[_NormBase, str]], *, can_freeze: bool) -> None:
+        self.can_freeze = can_freeze
         self._buffers = buffers
         self._layers = list(dict.fromkeys(layer for layer, _ in buffers))
+        self._frozen = [_StayInEvalMode(layer) for layer in self._layers]
+        batch_norms = [layer for layer in self._layers if isinstance(layer, _BatchNorm)]
+        self.batch_norms = CorrectedNorms(batch_norms) if batch_norms else None
         self._marked: list[tuple[Vector, int]] = []
         self._as_frozen: object = None
 
     @classmethod
     def among(cls, buffers: Sequence[tuple[nn.Module, str]]) -> SharedNorms | None:
-        """Find the layers of the shared buffers; None unless eval mode is known to freeze all."""
+        """Find the layers of the shared buffers; None if none is a norm layer of torch's."""
         known = [(layer, name) for layer, name in buffers if isinstance(layer, _NormBase)]
         expected = {(layer, name) for layer, _ in known for name in STATISTICS}
-        return cls(known) if known and set(buffers) == expected else None
+        return cls(known, can_freeze=set(buffers) == expected) if known else None
 
     @property
     def warm_up_batches(self) -> float:
@@ -73,19 +77,15 @@ class SharedNorms:
 
     def freeze(self) -> None:
         """See `NormLayers`."""
-        for layer in self._layers:
-            # Lightning assigns the mode, without a call of `train`
-            if layer.training or not isinstance(vars(layer).get("train"), _StayInEvalMode):
-                vars(layer)["train"] = _StayInEvalMode(layer)
-            layer.training = False
+        for one in self._frozen:
+            one.freeze()
         self._as_frozen = self._state()
 
     def release(self) -> None:
         """See `NormLayers`."""
         self._as_frozen = None
-        for layer in self._layers:
-            if isinstance(vars(layer).get("train"), _StayInEvalMode):
-                layer.training = vars(layer).pop("train").asked_mode or layer.training
+        for one in self._frozen:
+            one.release()
 
     def _state(self) -> list[tuple[bool, int]]:
         pairs = ((layer, getattr(layer, name)) for layer in self._layers for name in STATISTICS)
@@ -93,17 +93,30 @@ class SharedNorms:
 
 
 class _StayInEvalMode:
-    """Takes the place of one layer's method `train`."""
+    """Freezes one layer. A script that resets its statistics may fill them anew."""
 
-    def __init__(self, layer: nn.Module) -> None:
-        self.asked_mode = layer.training
+    def __init__(self, layer: _NormBase) -> None:
         self._layer = layer
+        self._asked_mode = layer.training
+        self._overrides = Overrides(layer, train=self._train, reset_running_stats=self._reset)
 
-    def __call__(self, mode: bool = True) -> nn.Module:
+    def freeze(self) -> None:
+        # Lightning assigns the mode, without a call of `train`
+        if self._layer.training or not self._overrides.is_applied:
+            self._asked_mode = self._layer.training
+        self._overrides.apply()
+        self._layer.training = False
+
+    def release(self) -> None:
+        if self._overrides.is_applied:
+            self._overrides.remove()
+            self._layer.training |= self._asked_mode
+
+    def _train(self, mode: bool = True) -> nn.Module:
         type(self._layer).train(self._layer, mode)
-        self.asked_mode, self._layer.training = mode, False
+        self._asked_mode, self._layer.training = mode, False
         return self._layer
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Give a copied or pickled model the usual method, so that it loads without p2pfl."""
-        return partial, (type(self._layer).train, self._layer)
+    def _reset(self) -> None:
+        self.release()
+        self._layer.reset_running_stats()

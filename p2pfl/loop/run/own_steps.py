@@ -106,7 +106,7 @@ class OwnSteps:
         self._last_shown = self._at_meeting = None
 
     def prepare_next_step(self) -> None:
-        """Where the members' data differ, freeze BatchNorm or go to the common model, if due."""
+        """Correct or freeze BatchNorm, and go to the common model if that is due."""
         self._sharing.prepare_next_step()
         was_common, self._is_common_step = self._is_common_step, self._sharing.is_at_common_model
         # The common model may still equal the last barrier's, but was not loaded. One step later,

@@ -151,7 +151,9 @@ class Member(Holder):
         if draft.generation == self.inbox.generation:
             self._draft = draft
             if draft.change is not None:
-                self._own = Change(self._next_entry(draft), *draft.change, b"")
+                self._own = Change(
+                    self._next_entry(draft), *draft.change, b"", 0, draft.batch_statistics
+                )
                 self._publish(self._own, draft.content._replace(note=self.next_note, lag=self._lag))
                 self.next_note = None
                 self._sent_at = self._node.clock()
@@ -197,7 +199,8 @@ class Member(Holder):
         return self._entry
 
     def _publish(self, change: Change, content: Content) -> None:
-        self.gossip.publish(change, pack_update(change.entry, content), self._node.clock())
+        data = pack_update(change.entry, content, change.batch_statistics)
+        self.gossip.publish(change, data, self._node.clock())
 
     def allow_greeting(self) -> None:
         """Take note that this member is ready to begin, as soon as it has the first model."""
@@ -235,6 +238,8 @@ class Member(Holder):
 
     def _on_added(self, change: Change) -> None:
         self._bridge.on_changed()
+        if change.batch_statistics is not None and change.entry.author != self.seat.key:
+            self.handoff.batch_statistics[change.entry.author] = change.batch_statistics
         if change is self._own and self._draft is not None:
             self.handoff.added = self._draft.number
             self._published, self._draft, self._own = self._draft.counted, None, None

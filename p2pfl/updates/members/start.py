@@ -26,6 +26,7 @@ from p2pfl.updates.rules.model.records import pack
 from p2pfl.updates.rules.model.replica import Replica
 from p2pfl.updates.rules.model.snapshot import History, digest_of
 from p2pfl.updates.rules.plan.progress import DONE, Work, work_of
+from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.saved import Saved
 from p2pfl.updates.rules.plan.seats import Seat
 from p2pfl.updates.rules.plan.shortfall import taken_up
@@ -89,6 +90,20 @@ def starting_run(
     elif stop.next_run:
         log.warning("run %d has not ended, so it goes on despite %s", run, next_run_option(node))
     return max(run, stop.run_number)
+
+
+def first_remedies(node: Components, saved: Remedies, *, is_same_run: bool) -> Remedies:
+    """Return the flags that a member begins with, given those in its checkpoint."""
+    train, flags = node.config.train, saved if is_same_run else Remedies.NONE
+    if train.freeze_batchnorm and not train.is_auto("freeze_batchnorm"):
+        # the weights were fitted to the frozen statistics, so a further run keeps those
+        return flags | Remedies.WANTS_FREEZING | saved & Remedies.FREEZE_BATCHNORM
+    if train.freeze_batchnorm and Remedies.FREEZE_BATCHNORM in saved ^ flags:
+        node.progress.warn_once(
+            "the last run ended with BatchNorm frozen, and this one thaws it, which may cost "
+            "accuracy; train.freeze_batchnorm = true keeps it frozen"
+        )
+    return flags
 
 
 def first_replica(node: Components, weights: Vector, saved: Saved, ended: Seal | None) -> Replica:

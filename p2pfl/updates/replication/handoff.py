@@ -16,7 +16,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.updates.replication.inbox import Inbox
 from p2pfl.updates.rules.model.common import Move
 from p2pfl.updates.rules.model.notes import Counting, Note, Wild
-from p2pfl.updates.rules.model.update import Content
+from p2pfl.updates.rules.model.update import BatchStatistics, Content
 from p2pfl.updates.rules.network.pace import UpdatePace
 from p2pfl.updates.rules.plan.progress import SwarmProgress, Work
 from p2pfl.updates.rules.plan.remedies import Remedies
@@ -44,6 +44,7 @@ class Draft(NamedTuple):
     content: Content = Content()
     change: tuple[Move, Vector] | None = None
     weights: Vector | None = None
+    batch_statistics: BatchStatistics | None = None
 
 
 class Cycle(NamedTuple):
@@ -81,6 +82,7 @@ class Handoff:
         common: returns the weights of the common model, which only the node writes.
         inbox: queues the others' updates for the training thread, and has the lock.
         divergences: queues the others' reports of very large steps, for the `Guard`.
+        batch_statistics: has each peer's latest, until the `Correction` pops them.
         progress, pace: how far the run is, and when the next update is due. In both, each thread
             writes its own fields.
     """
@@ -90,6 +92,7 @@ class Handoff:
     common: Callable[[], Vector]
     inbox: Inbox
     divergences: deque[tuple[str, Wild]] = field(default_factory=deque)
+    batch_statistics: dict[str, BatchStatistics] = field(default_factory=dict)
     progress: SwarmProgress
     pace: UpdatePace
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pfl.updates.replication.handoff import Handoff
+from p2pfl.updates.rules.model.common import Move
 from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.training.vote import Vote
 from p2pfl.updates.training.weights import Weights
@@ -21,6 +22,12 @@ from p2pfl.updates.training.weights import Weights
 _EVERY = 3
 _PER_UPDATE = 3
 """Such a step does not see those since the last update, so many of them would overshoot."""
+_START_BATCHES, _START_UPDATES = 100, 16
+"""A member judges the data until it is past both. Later on, all have learnt what their rows have in
+common, so that even the updates of IID data disagree."""
+_CARRIED_MIN = 0.35
+"""Of the unsent training. If updates carry less, such a step repeats much that it does not see."""
+_CARRIED_UPDATES = 8
 
 
 class CommonSteps:
@@ -39,13 +46,36 @@ class CommonSteps:
         obstacle = "they would round this member's master weights; use torch.autocast instead"
         self._vote = vote(Remedies.COMMON_STEPS, obstacle if weights.has_masters else "")
         self._steps = self._since_update = self._update = 0
+        self._updates = 0
+        self._carried = 0.0
 
-    def is_next(self, *, is_needed: bool) -> bool:
+    def on_update(self, move: Move, unsent_norm: float) -> None:
+        """Take an own update, and the norm that it would have had without compression."""
+        flags = self._handoff.remedies
+        if not unsent_norm or flags & (Remedies.WANTS_COMMON_STEPS | Remedies.NO_COMMON_STEPS):
+            return
+        self._updates += 1
+        carried = move.squared_norm / unsent_norm**2
+        self._carried += (carried - self._carried) / min(self._updates, 3 * _CARRIED_UPDATES)
+        if self._updates >= _CARRIED_UPDATES and self._carried < _CARRIED_MIN:
+            self._handoff.send(Remedies.NO_COMMON_STEPS | Remedies.THIN_UPDATES)
+
+    @property
+    def _is_at_start(self) -> bool:
+        progress = self._handoff.progress
+        is_first_start = progress.own.batches <= progress.trained.batches
+        is_early = is_first_start and self._updates <= _START_UPDATES
+        return is_early or progress.own.batches <= _START_BATCHES
+
+    def is_next(self, *, updates_differ: bool) -> bool:
         """Count a step, and return whether the next one is to begin at the common model."""
         handoff, vote = self._handoff, self._vote
-        if vote.is_open and (vote.is_forced or is_needed or self._is_private):
+        is_wanted = vote.is_forced or self._is_private
+        if is_wanted and Remedies.WANTS_COMMON_STEPS not in handoff.remedies:
+            handoff.send(Remedies.WANTS_COMMON_STEPS)
+        if vote.is_open and (is_wanted or (updates_differ and self._is_at_start)):
             vote.ask()
-        vote.follow()
+        vote.follow(is_quiet=Remedies.THIN_UPDATES in handoff.remedies and not is_wanted)
         self._steps += 1
         is_turn = self._is_private or self._steps % _EVERY == 0
         if not is_turn or not vote.has_passed or len(handoff.present) == 1:

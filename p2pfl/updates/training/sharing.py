@@ -118,7 +118,7 @@ class Sharing:
         self._stepped_at = self._sent_at = node.clock()
         self._steps = self._updates = self._measures_due = self._guests_served = 0
         self._unsent = self._nothing_unsent()
-        self._step_s = self._cost_s = self._cpu_at_start = 0.0
+        self._step_s = self._cost_s = self._cpu_at_start = self._unsent_norm = 0.0
         self._node_before = handoff.node_cpu_s, handoff.received
 
     # --- entry points ----------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class Sharing:
         update is due, so one update may cover many steps.
         """
         self._count(steps, rate)
-        self.statistics.compare_if_due(updates_differ=self._weighing.agreement.is_low)
+        self.statistics.follow()
         if not self.is_update_due:
             if self.is_at_common_model or self._is_receiving_due():
                 self.receive()
@@ -148,14 +148,12 @@ class Sharing:
         self._hand_over(self._with_moments(draft, model))
 
     def prepare_next_step(self) -> None:
-        """Keep BatchNorm frozen, and let some steps begin at the common model, if the run says so.
+        """Correct BatchNorm, and let some steps begin at the common model, if the run says so.
 
         Whichever entry point follows adds such a step to z.
         """
-        self.statistics.keep_frozen()
-        # Earlier steps from the common model would blur the statistics that may be frozen.
-        is_needed = self._weighing.agreement.is_low and self.statistics.have_been_compared
-        if self._common_steps.is_next(is_needed=is_needed):
+        self.statistics.prepare_next_step()
+        if self._common_steps.is_next(updates_differ=self._weighing.agreement.is_low):
             self.go_to_common_model()
 
     def go_to_common_model(self) -> None:
@@ -251,7 +249,7 @@ class Sharing:
     def _are_measures_due(self) -> bool:
         handoff = self._handoff
         is_due = handoff.progress.own.batches >= self._measures_due
-        return is_due and handoff.pace.can_measure and not self.statistics.is_comparing
+        return is_due and handoff.pace.can_measure and not self.statistics.is_averaging
 
     # --- the stages, in their order --------------------------------------------------------------
 
@@ -327,8 +325,9 @@ class Sharing:
         since it is intended if theirs are as large.
         """
         with self._deferral.left_out_of(self._handoff.common()) as common:
+            self._unsent_norm, model_norm = model.z.norms(common)
             try:
-                may_send = self.guard.clears(*model.z.norms(common), can_wait=can_wait)
+                may_send = self.guard.clears(self._unsent_norm, model_norm, can_wait=can_wait)
             except WildStepsError:
                 if self._watch is not None:  # or the optimizer's momentum would repeat the steps
                     self._watch.reset()
@@ -344,10 +343,14 @@ class Sharing:
         if handoff.has_high_latency and handoff.unconfirmed >= STALE:
             self._author.weigh_half(model.z)
         self._weighing.agreement.record(handoff.me, move)
+        self._common_steps.on_update(move, weight * self._unsent_norm)
         own = model.statistics if model.sends_measures else model.statistics[:0]
         statistics = self.statistics.change(own, model.shares)
         content = content._replace(statistics=statistics.astype("<f4").tobytes())
-        return self._empty_draft()._replace(content=content, change=(move, statistics))
+        draft = self._empty_draft()._replace(content=content, change=(move, statistics))
+        if (correction := self.statistics.correction) is None:
+            return draft
+        return draft._replace(batch_statistics=correction.for_update(nbytes))
 
     def _with_moments(self, draft: Draft | None, model: _Locked) -> Draft | None:
         """Merge the second moments that have arrived, and add this member's to its update."""

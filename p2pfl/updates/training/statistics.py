@@ -1,9 +1,8 @@
-"""Averages the running statistics of BatchNorm, and freezes them where the members' differ.
+"""Averages the running statistics of norm layers, and freezes them if a member's key says so.
 
-In training, each member normalises by its own batches, while the saved model normalises by the
-mean of all members' statistics. If those differ, nobody has trained the model that is saved. So at
-a few points of the run, all average their statistics, and each compares its own with the mean. If
-one finds them different, all normalise by that mean from then on, as in FixBN (arXiv:2303.06530).
+By default BatchNorm is corrected (`correction.py`). With `train.freeze_batchnorm = true`, all
+average their statistics at one point of the run, and normalise by that mean from then on, as in
+FixBN (arXiv:2303.06530). That is better for disjoint classes, but ruins many other scripts.
 
 The frozen statistics are those of the common model, so checkpoints and late members have them too.
 `learning/pytorch/frozen_gradients.py` keeps the training stable while they are frozen.
@@ -16,7 +15,6 @@ from collections.abc import Callable, Collection, Mapping
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.running_statistics import DIFFERENT, HARMFUL, spread
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.node.components import Components
 from p2pfl.updates.replication.handoff import Handoff, OwnStatistics
@@ -24,20 +22,29 @@ from p2pfl.updates.rules.local.author import statistics_of
 from p2pfl.updates.rules.model.common import WEIGHT_MAX
 from p2pfl.updates.rules.plan.progress import DONE
 from p2pfl.updates.rules.plan.remedies import Remedies
+from p2pfl.updates.training.correction import Correction
 from p2pfl.updates.training.vote import Vote
 from p2pfl.updates.training.weighing import data_shares
 from p2pfl.updates.training.weights import Weights
 
 _TENTH = DONE // 10
-_POINTS = _TENTH, 3 * _TENTH, 5 * _TENTH, 7 * _TENTH
-"""With disjoint classes, freezing at the first gains a point or two over the second. The later
-comparisons are for short runs, and for members that have come late."""
+_FREEZE_AT = 3 * _TENTH
 _SKIPPED_MAX = 16
 """A `GradScaler` may skip the first steps while it halves its scale from 2**16. No hook sees those
 either, and a refusal cannot be taken back."""
 _UNSEEN = (
     "this member's steps are compiled or written by hand, so their gradients cannot be clipped; "
     "clip them yourself, and set train.freeze_batchnorm = true"
+)
+_OTHER_BUFFERS = "not all shared buffers belong to torch's own norm layers; try GroupNorm"
+_OLDER = (
+    "BatchNorm is not corrected, so with different data the result may score poorly: a node of "
+    "release 0.13 or earlier is in this run; upgrade it for the next one"
+)
+_FORBIDDEN = "BatchNorm is not corrected: another member has train.freeze_batchnorm = false"
+_UNKNOWN = (
+    "the shared running statistics are not of torch's own norm layers, so they are only averaged; "
+    "with different data the result may score poorly, so try GroupNorm"
 )
 
 
@@ -55,20 +62,21 @@ class RunningStatistics:
         self._node = node
         self._handoff = handoff
         self._weights = weights
-        self._layers = node.learner.norm_layers
+        layers = node.learner.norm_layers
+        self._layers = layers if layers and layers.can_freeze else None
+        self.correction: Correction | None = None
+        if layers and layers.batch_norms and node.config.train.freeze_batchnorm:
+            self.correction = Correction(node, handoff, layers.batch_norms)
         self._watch = watch
         if watch is not None:
             watch.measures_gradients = bool(self._layers) and node.config.train.freeze_batchnorm
-        obstacle = "not all shared buffers belong to torch's own norm layers; try GroupNorm"
-        self._vote = vote(Remedies.FREEZE_BATCHNORM, "" if self._layers else obstacle)
+        self._vote = vote(Remedies.FREEZE_BATCHNORM, "")
         if self._vote.is_forced and not self._common.size:
             node.progress.warn_once("train.freeze_batchnorm does nothing without shared statistics")
-        self._point: int | None = None  # the latest that this member has passed
-        self._compared: Vector | None = None  # its statistics there, until all have sent theirs
+        self.is_averaging = False  # for freezing; a `change` would disturb that mean
         self._frozen: Vector | None = None  # what it has written into the layers
         self._is_suspended = False
         self._steps = 0
-        self._has_compared = False
 
     @property
     def _cannot_clip(self) -> bool:
@@ -77,17 +85,6 @@ class RunningStatistics:
     @property
     def _common(self) -> Vector:
         return self._handoff.common()[self._node.layout.trained_size :]
-
-    @property
-    def is_comparing(self) -> bool:
-        """Whether the members are forming a mean, which a `change` would disturb."""
-        return self._compared is not None
-
-    @property
-    def have_been_compared(self) -> bool:
-        """Whether the first chance to freeze them is over, or there is nothing to decide."""
-        is_overdue = self._handoff.progress.own.reached > _POINTS[1] + _TENTH
-        return self._has_compared or is_overdue or not (self._layers and self._vote.is_open)
 
     def change(self, own: Vector, shares: Mapping[str, float]) -> Vector:
         """Return what moves the common statistics towards this member's, by its share."""
@@ -98,45 +95,67 @@ class RunningStatistics:
         present = sum(shares[key] for key in shares if key == handoff.me or key in handoff.present)
         return statistics_of(own, self._common, shares[handoff.me] / present)
 
-    def average_with(self, members: Collection[str], own: Vector | None = None) -> Vector | None:
-        """Send and return this member's part of an exact mean; all `members` must do the same."""
+    def average_with(self, members: Collection[str], own: Vector | None = None) -> None:
+        """Send this member's part of an exact mean; all `members` must do the same."""
         handoff = self._handoff
         if self._vote.has_passed or not self._common.size:
-            return None
+            return
         if own is None:
             with self._weights.lend(with_statistics=True) as (_, statistics):
                 own = statistics.copy()
         if not np.abs(own).max() <= WEIGHT_MAX:  # its next update reports that
-            return None
+            return
         if Remedies.OLDER_NODE not in handoff.remedies:
             shares = data_shares(self._node, handoff.progress.work)
             among = {key: shares[key] for key in shares if key == handoff.me or key in members}
             handoff.send(OwnStatistics(own, among))
-        return own
 
-    def compare_if_due(self, *, updates_differ: bool) -> None:
-        """Compare the statistics at the agreed points; call it before the step's update is made."""
+    def follow(self) -> None:
+        """Call after each step, before its update is made."""
         if not self._common.size:
             return
-        handoff, vote, reached = self._handoff, self._vote, self._handoff.progress.own.reached
-        point = max((one for one in _POINTS if one <= reached), default=0)
-        if self._point is None:  # after a restart, it has missed the others' comparison
-            self._point = 0 if vote.is_forced else point
-        if self._compared is not None:
-            others = (one for key, one in handoff.progress.others.items() if key in handoff.present)
-            if reached > self._point + _TENTH or all(one.reached >= self._point for one in others):
-                self._judge(self._compared, updates_differ=updates_differ)
-                self._compared = None
-        elif point > self._point and vote.is_open and len(handoff.present) > 1:
-            recent = self._layers.since_mark() if self._layers else None
-            self._compared = self.average_with(handoff.present, recent)
-        self._mark_if_due()
+        handoff, vote = self._handoff, self._vote
+        if vote.is_forced and Remedies.WANTS_FREEZING not in handoff.remedies:
+            handoff.send(Remedies.WANTS_FREEZING)
+        is_wanted = vote.is_forced or vote.has_passed or Remedies.WANTS_FREEZING in handoff.remedies
         self._steps += 1
-        is_late = vote.has_passed and self._steps > _SKIPPED_MAX  # it has missed the comparison
-        if self._cannot_clip and (self.is_comparing or is_late):
+        if self._watch is not None:
+            self._watch.measures_gradients = is_wanted and not vote.is_forbidden
+        if is_wanted:
+            self._prepare_freezing()
+        elif not (vote.is_forbidden or handoff.is_alone):
+            self._check_correction()
+        vote.follow(is_quiet=not (is_wanted or vote.obstacle))
+        if self.correction is not None:
+            self.correction.follow()
+
+    def _check_correction(self) -> None:
+        flags, warn = self._handoff.remedies, self._node.progress.warn_once
+        if Remedies.BEFORE_0_14 in flags:
+            if Remedies.NO_FREEZE_BATCHNORM not in flags:  # release 0.13 would freeze unasked
+                self._handoff.send(Remedies.NO_FREEZE_BATCHNORM)
+            warn(_OLDER)
+        elif Remedies.NO_FREEZE_BATCHNORM in flags:
+            warn(_FORBIDDEN)
+        elif self._node.learner.norm_layers is None:
+            warn(_UNKNOWN)
+
+    def _prepare_freezing(self) -> None:
+        """Send this member's part of the mean when it is time, and ask once all have."""
+        handoff, vote, reached = self._handoff, self._vote, self._handoff.progress.own.reached
+        if self._layers is None:
+            vote.obstacle = _OTHER_BUFFERS
+        elif self._cannot_clip and self._steps > _SKIPPED_MAX:
             vote.obstacle = _UNSEEN
-        self._point = point
-        vote.follow()
+        if self.is_averaging:
+            others = (one for key, one in handoff.progress.others.items() if key in handoff.present)
+            if reached > _FREEZE_AT + _TENTH or all(one.reached >= _FREEZE_AT for one in others):
+                self.is_averaging = False
+                vote.ask()
+        elif reached >= _FREEZE_AT and vote.is_open and len(handoff.present) > 1:
+            self.average_with(handoff.present, self._layers.since_mark() if self._layers else None)
+            self.is_averaging = True
+        self._mark_if_due()
 
     def _mark_if_due(self) -> None:
         """Keep the first batches out of the statistics that may be frozen.
@@ -148,40 +167,31 @@ class RunningStatistics:
         if layers and self._vote.is_open and 2 * batches >= layers.warm_up_batches:
             layers.mark()
 
-    def _judge(self, own: Vector, *, updates_differ: bool) -> None:
-        """Ask for freezing if these statistics are far from the mean because of the data."""
-        is_early = self._point == _POINTS[0]
-        if self._vote.is_forced and not is_early:
-            self._vote.ask()
-            return
-        if is_early and not updates_differ:
-            return  # the weights still change so fast that even IID data give different statistics
-        if Remedies.OLDER_NODE in self._handoff.remedies and self._point != _POINTS[-1]:
-            return  # the common statistics lag behind the training, and most so early on
-        if self._layers and self._handoff.progress.own.batches < self._layers.warm_up_batches:
-            return
-        self._has_compared = True
-        found = spread(self._node.layout, self._common, own - self._common)
-        if found > (HARMFUL if updates_differ else DIFFERENT):
-            self._vote.ask()
-
-    def keep_frozen(self) -> None:
-        """Have the next step normalise by the common statistics, if the run has decided so."""
+    def prepare_next_step(self) -> None:
+        """Freeze or correct the layers, as the run has decided."""
         layers, frozen = self._layers, self._frozen
         # after a restart, one step with the batch's statistics shows the gradient's usual norm
         is_ready = self._handoff.progress.trained.batches and not self._cannot_clip
         if layers is None or not (self._vote.has_passed and is_ready):
-            self.release()
+            self._thaw()
+            if self.correction is not None:
+                self.correction.resume()
         elif frozen is None or not (layers.is_untouched and np.array_equal(frozen, self._common)):
             with self._handoff.inbox.locked():
                 frozen = self._common.copy()
             with self._weights.lend(with_statistics=True) as (_, statistics):
                 statistics[:] = frozen
+            self.release()
             layers.freeze()
             self._set_frozen(frozen)
 
     def release(self) -> None:
-        """Leave the layers' modes to the script again."""
+        """Make the layers plain, and leave their modes to the script again."""
+        self._thaw()
+        if self.correction is not None:
+            self.correction.stop()
+
+    def _thaw(self) -> None:
         self._is_suspended = False
         if self._layers is not None and self._frozen is not None:
             self._layers.release()
@@ -195,11 +205,15 @@ class RunningStatistics:
     def suspend(self) -> None:
         """Release the layers while the script holds another model, which it may recalibrate."""
         was_frozen = self._is_suspended or self._frozen is not None
-        self.release()
+        self._thaw()
         self._is_suspended = was_frozen
+        if self.correction is not None:
+            self.correction.suspend()
 
     def resume(self) -> None:
         """Undo `suspend`, but write nothing before a step: the script may have loaded a file."""
         if self._layers is not None and self._is_suspended:
             self._layers.freeze()
             self._set_frozen(self._common[:0])
+        elif self.correction is not None:
+            self.correction.resume()

@@ -44,14 +44,14 @@ class Vote:
         self._key, self._with, self._without = _TEXTS[remedy]
         self._remedy, self._handoff, self.obstacle = remedy, handoff, obstacle
         self._say, self._warn = say, node.progress.warn_once
-        self._is_forbidden = not getattr(node.config.train, self._key)
-        self.is_forced = not (self._is_forbidden or node.config.train.is_auto(self._key))
+        self.is_forbidden = not getattr(node.config.train, self._key)
+        self.is_forced = not (self.is_forbidden or node.config.train.is_auto(self._key))
         self._has_announced = False
 
     @property
     def has_passed(self) -> bool:
         """Whether all members apply the remedy now."""
-        is_willing = not (self._is_forbidden or self.obstacle)
+        is_willing = not (self.is_forbidden or self.obstacle)
         return is_willing and self._handoff.remedies.applies(self._remedy)
 
     @property
@@ -63,16 +63,20 @@ class Vote:
         """Ask all members to apply the remedy for the rest of the run."""
         self._handoff.send(self._remedy)
 
-    def follow(self) -> None:
-        """Call after each step, to state a refusal and to report what was decided."""
+    def follow(self, *, is_quiet: bool = False) -> None:
+        """Call after each step, to state a refusal and to report what was decided.
+
+        Args:
+            is_quiet: a refusal is the run's own choice, and needs no warning.
+        """
         flags, refusal = self._handoff.remedies, self._remedy.refusal
-        if (self._is_forbidden or self.obstacle) and refusal not in flags:
+        if (self.is_forbidden or self.obstacle) and refusal not in flags:
             self._handoff.send(refusal)
         if self.has_passed:
             if not self._has_announced:
                 self._has_announced = True
                 self._say(f"{self._with} (train.{self._key})")
-        elif self._remedy in flags and not self._is_forbidden:
+        elif self._remedy in flags and not (self.is_forbidden or is_quiet):
             why = f"another member has train.{self._key} = false, or a model that does not allow it"
             if Remedies.OLDER_NODE in flags:
                 why = "a node of release 0.12 is in this run; upgrade it for the next one"

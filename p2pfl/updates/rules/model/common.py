@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.updates.rules.model.products import MATRICES_MAX, Matrix, Product
+from p2pfl.updates.rules.model.products import MATRICES_MAX, Matrix, Product, matmul
 from p2pfl.updates.rules.model.products import UNIT as UNIT
 
 WEIGHT_MAX = 2.0**25
@@ -40,6 +40,15 @@ class Move(NamedTuple):
         """The memory that it takes."""
         factors = sum(one.left.nbytes + one.right.nbytes for one in self.products)
         return self.at.nbytes + self.values.nbytes + factors
+
+    @property
+    def squared_norm(self) -> float:
+        """The sum of the squares of what it adds; no product is multiplied out for that."""
+        total = float(np.square(self.values).sum())
+        for one in self.products:
+            left, right = one.left * one.steps[:, None], one.right.astype(np.float32)
+            total += float((matmul(left, left.T) * matmul(right, right.T)).sum())
+        return total
 
     def scaled(self, times: float) -> Move:
         """Return a multiple of it, which is no longer exact."""

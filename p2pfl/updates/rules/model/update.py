@@ -92,12 +92,33 @@ class Content(NamedTuple):
     lag: Annotated[int, count_to(50)] = 0
 
 
+class BatchStatistics(NamedTuple):
+    """What the BatchNorm layers of an author have seen between two points of the progress.
+
+    Attributes:
+        values: float16; each channel's mean divided by its deviation, and then the logarithm of
+            each deviation.
+    """
+
+    begin: _Point
+    end: _Point
+    values: _Data
+    proof: Proof = b""
+
+
 class Update(NamedTuple):
-    """What travels."""
+    """What travels.
+
+    Releases up to 0.13 check `proof` against the fields of the content that they know. So a later
+    addition stands outside the content, and has a signature of its own.
+    """
 
     entry: Annotated[Entry, parsed(Entry)]
     content: Annotated[Content, parsed(Content)]
     proof: Proof = b""
+    batch_statistics: Annotated[
+        BatchStatistics | None, optional(parsed(BatchStatistics)), ADDED
+    ] = None
 
 
 class Change(NamedTuple):
@@ -108,6 +129,7 @@ class Change(NamedTuple):
     statistics: Vector
     moments: bytes
     lag: int = 0
+    batch_statistics: BatchStatistics | None = None
 
 
 unpack_update = unpacker(Update)
@@ -124,9 +146,11 @@ def encode(at: Integers, multiples: Integers, step: float) -> Content:
     return Content(at.size, step, pack_numbers(np.diff(at, prepend=-1) - 1), pack_numbers(signed))
 
 
-def pack_update(entry: Entry, content: Content) -> bytes:
+def pack_update(
+    entry: Entry, content: Content, batch_statistics: BatchStatistics | None = None
+) -> bytes:
     """Serialise an update."""
-    return pack(Update(entry, content))
+    return pack(Update(entry, content, b"", batch_statistics))
 
 
 def decode(
@@ -148,7 +172,12 @@ def decode(
     except WireError as error:
         raise WireError(f"update {update.entry.number} of {update.entry.author}: {error}") from None
     return Change(
-        update.entry, move._replace(products=products), measured, moments, update.content.lag
+        update.entry,
+        move._replace(products=products),
+        measured,
+        moments,
+        update.content.lag,
+        update.batch_statistics,
     )
 
 

@@ -105,6 +105,9 @@ class Authorship:
     def signed_update(self, run: int, origin: bytes, data: bytes) -> bytes:
         """Return a packed update of this node with its signature."""
         update = unpack_update(data)
+        if (measured := update.batch_statistics) is not None:
+            statement = self._statement("statistics", run, origin, update.entry, measured[:-1])
+            update = update._replace(batch_statistics=measured._replace(proof=self.sign(statement)))
         statement = self._statement("update", run, origin, update.entry, update.content)
         return pack(update._replace(proof=self.sign(statement)))
 
@@ -119,11 +122,14 @@ class Authorship:
         Raises:
             WireError: it, or a part in its note, is not signed by its author.
         """
-        seats, (entry, content, proof) = roster.seats, update
+        seats, (entry, content, proof, measured) = roster.seats, update
         parts = _parts_in(content.note)
         if not {entry.author, *(part.member for _, part in parts)} <= seats.keys():
             return False
         self._check(seats[entry.author], proof, "update", run, origin, entry, content)
+        if measured is not None:
+            facts = run, origin, entry, measured[:-1]
+            self._check(seats[entry.author], measured.proof, "statistics", *facts)
         for call, part in parts:
             self._check(seats[part.member], part.proof, "part", run, call, part._replace(proof=b""))
         return True

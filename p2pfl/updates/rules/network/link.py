@@ -82,7 +82,8 @@ class Message(NamedTuple):
         asks: the keys of the members whose updates it may need from the receiver.
         answers: the receiver's `asks`, as far as the sender has heard them.
         is_failing: its latest call to the receiver has failed.
-        remedies: the `Remedies` that it knows of; release 0.12 leaves this field out.
+        remedies: the first seven bits of its `Remedies`; release 0.12 leaves this field out.
+        all_remedies: all of their bits; release 0.13 leaves this one out too.
     """
 
     incarnation: Count
@@ -106,6 +107,7 @@ class Message(NamedTuple):
     answers: _Keys = ()
     is_failing: Annotated[bool, flag] = False
     remedies: Annotated[int, count_to(7), ADDED] = Remedies.OLDER_NODE.value
+    all_remedies: Annotated[int, count_to(15), ADDED] = Remedies.BEFORE_0_14.value
 
 
 unpack_message = unpacker(Message)

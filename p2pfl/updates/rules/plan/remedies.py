@@ -22,6 +22,19 @@ class Remedies(IntFlag):
     NO_FREEZE_BATCHNORM = 8
     OLDER_NODE = 16
     """A node of release 0.12 is in the run. It neither applies a remedy nor passes flags on."""
+    WANTS_FREEZING = 32
+    """A member has the key, so all prepare for `FREEZE_BATCHNORM`."""
+    WANTS_COMMON_STEPS = 64
+    """A member has the key, or is private, so nobody sets `THIN_UPDATES`."""
+    THIN_UPDATES = 128
+    """The reason for `NO_COMMON_STEPS` is that they would cost accuracy, so nobody warns."""
+    BEFORE_0_14 = 256
+    """A node of an earlier release is in the run. It corrects no BatchNorm."""
+
+    @property
+    def for_0_13(self) -> int:
+        """The bits that release 0.13 accepts."""
+        return self.value & 127
 
     @property
     def refusal(self) -> Remedies:
@@ -29,10 +42,23 @@ class Remedies(IntFlag):
         return Remedies(self << 2)
 
     @property
-    def asked(self) -> Remedies:
-        """The remedies that were asked for, which a checkpoint keeps."""
-        return self & (Remedies.COMMON_STEPS | Remedies.FREEZE_BATCHNORM)
+    def kept(self) -> int:
+        """What a checkpoint keeps. Members state their keys anew at each start."""
+        kept = self & Remedies.COMMON_STEPS
+        if self.applies(Remedies.FREEZE_BATCHNORM):
+            kept |= Remedies.FREEZE_BATCHNORM
+        elif Remedies.BEFORE_0_14 in self:  # such a node keeps its request, though it was refused
+            kept |= self & Remedies.NO_FREEZE_BATCHNORM
+        return kept.value
+
+    @property
+    def corrects(self) -> bool:
+        """Whether all correct their BatchNorm; see `training/correction.py`."""
+        return not self & _BARS_CORRECTION
 
     def applies(self, remedy: Remedies) -> bool:
         """Whether a remedy was asked for, and nobody stands in its way."""
         return remedy in self and not self & (remedy.refusal | Remedies.OLDER_NODE)
+
+
+_BARS_CORRECTION = Remedies.FREEZE_BATCHNORM | Remedies.NO_FREEZE_BATCHNORM | Remedies.BEFORE_0_14

@@ -32,7 +32,7 @@ class Saved(NamedTuple):
     Attributes:
         model: the digest of its weights; a program may have loaded others since.
         carry: see `CommonModel`; float32.
-        remedies: the `Remedies` that were asked for.
+        remedies: see `Remedies.kept`.
     """
 
     run: Count = 0

@@ -1,0 +1,105 @@
+"""Keeps this member's BatchNorm layers corrected towards the statistics of all members.
+
+In training, each member normalises by its own batches, while the saved model normalises by the
+statistics of all. If those differ, nobody has trained the model that is saved. With IID data the
+correction is about zero, so nothing has to decide whether it is needed.
+
+`rules/local/norm_correction.py` computes it, and `learning/pytorch/corrected_norms.py` applies it.
+"""
+
+from __future__ import annotations
+
+from p2pfl.core.parameters.running_statistics import DIFFERENT
+from p2pfl.core.update.norm_layers import BatchNorms
+from p2pfl.node.components import Components
+from p2pfl.updates.replication.handoff import Handoff
+from p2pfl.updates.rules.local.norm_correction import NormCorrection
+from p2pfl.updates.rules.model.update import BatchStatistics
+from p2pfl.updates.rules.plan.progress import DONE
+from p2pfl.updates.rules.plan.remedies import Remedies
+from p2pfl.updates.training.weighing import data_shares
+
+_SPAN_BATCHES = 10
+"""Statistics are measured over so many batches of the longest plan."""
+_BYTES_SHARE = 0.08
+"""They add at most so much to the bytes of a member's updates."""
+_TRY_FREEZING = (
+    "the members' BatchNorm statistics differ much, and are corrected. If they have separate "
+    "classes, train.freeze_batchnorm = true may score higher, but it can ruin a run with raw "
+    "inputs, a deep network or a high learning rate; compare both"
+)
+
+
+class Correction:
+    """Runs in the training thread."""
+
+    def __init__(self, node: Components, handoff: Handoff, layers: BatchNorms) -> None:
+        self._node = node
+        self._handoff = handoff
+        self._layers = layers
+        self._rule = NormCorrection(layers.channels)
+        self._begin = 0  # of the span that is being measured
+        self._unsent: BatchStatistics | None = None
+        self._debt_bytes = 0.0
+        self._is_on = False
+
+    def follow(self) -> None:
+        """Call after each step, before its update is made."""
+        handoff, reached = self._handoff, self._handoff.progress.trained.reached
+        was_on, self._is_on = self._is_on, handoff.remedies.corrects and not handoff.is_alone
+        if not (self._is_on and was_on) or reached < self._begin:
+            self._begin = reached
+            return
+        span = _SPAN_BATCHES * DONE // max(one.plan for one in handoff.progress.work.values())
+        if reached // span > self._begin // span:
+            self._unsent = self._rule.record_own(
+                self._begin, reached, self._layers.take_statistics()
+            )
+            self._begin = reached
+            self._update()
+        self._compare()
+
+    def _compare(self) -> None:
+        """Take the peers' statistics, once this member has measured most of their span."""
+        arrivals = self._handoff.batch_statistics
+        for peer, theirs in arrivals.copy().items():
+            if theirs.begin + theirs.end < 2 * self._begin:
+                self._rule.compare(peer, arrivals.pop(peer))
+
+    def _update(self) -> None:
+        handoff = self._handoff
+        self._compare()
+        shares = data_shares(self._node, handoff.progress.work)
+        present = {
+            key: shares[key] for key in shares if key == handoff.me or key in handoff.present
+        }
+        self._layers.correct_by(correction := self._rule.correction(present))
+        # early on, the weights change so fast that even IID data give different statistics
+        may_advise = self._begin > DONE // 2 and Remedies.WANTS_FREEZING not in handoff.remedies
+        if may_advise and self._rule.spread(correction) > DIFFERENT:
+            self._node.progress.warn_once(_TRY_FREEZING)
+
+    def for_update(self, nbytes: int) -> BatchStatistics | None:
+        """Return the latest statistics, if they are to travel with an update of this size."""
+        self._debt_bytes = max(self._debt_bytes - _BYTES_SHARE * nbytes, 0.0)
+        if self._debt_bytes or self._unsent is None:
+            return None
+        statistics, self._unsent = self._unsent, None
+        self._debt_bytes = len(statistics.values)
+        return statistics
+
+    def resume(self) -> None:
+        """Correct the next forward passes, if the run says so."""
+        if self._is_on:
+            self._layers.apply()
+        else:
+            self.suspend()
+
+    def suspend(self) -> None:
+        """Make the layers plain until `resume`."""
+        self._layers.remove()
+
+    def stop(self) -> None:
+        """Make the layers plain for good, unless further steps follow."""
+        self._is_on = False
+        self.suspend()
