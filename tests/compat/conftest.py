@@ -14,6 +14,22 @@ import pytest
 from p2pfl.compat import notice
 
 HERE = Path(__file__).parent
+IN_THE_SLOW_TIER = {
+    "0.13": {
+        "test_a_site_whose_run_has_ended_starts_with_its_result",  # seal and data mark
+        "test_an_unfinished_private_run_spends_only_the_rest",  # quota, marks and ledger count
+    }
+}
+"""Of the slow tests that repeat per release, these cover a format that the release has changed."""
+
+
+def pytest_itemcollected(item):
+    """Move the other repeated slow cases of those releases to the extended tests."""
+    release = item.callspec.params.get("release") if hasattr(item, "callspec") else None
+    if release in IN_THE_SLOW_TIER and item.get_closest_marker("slow"):
+        is_its_own = item.path.stem.endswith(f"_of_{release.replace('.', '_')}")
+        if not is_its_own and item.originalname not in IN_THE_SLOW_TIER[release]:
+            item.add_marker(pytest.mark.extended)
 
 
 @pytest.fixture(autouse=True)

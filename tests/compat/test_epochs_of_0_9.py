@@ -22,7 +22,9 @@ NAMES = "north", "south"
 PLAN, STOPPED_AT = 160, 0.7
 WEIGHTS = "0.weight", "0.bias", "2.weight", "2.bias"
 
-pytestmark = pytest.mark.parametrize("release", ["0.9", "0.10", "0.11", "0.12"], indirect=True)
+pytestmark = pytest.mark.parametrize(
+    "release", ["0.9", "0.10", "0.11", "0.12", "0.13"], indirect=True
+)
 
 
 def members(run):

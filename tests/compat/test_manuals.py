@@ -14,6 +14,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -21,6 +22,8 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import p2pfl
 from p2pfl.learning.datasets import digits
+from p2pfl.learning.numpy_learner import MLP
+from tests.build.test_arriving_data import until
 from tests.compat.manual import pinned
 from tests.loop.programs import Loops
 
@@ -34,6 +37,7 @@ KINDS = {
     "not run": r"import onnxruntime|await node\.sum\(",
     "test": r"def test_\w+\(swarm",
     "script": r"def train\(rank",
+    "application with samples": r"def add_sample\(",
     "application": r"def make_app\(",
     "node": r"^async with p2pfl\.start_node",
     "loop": r"p2pfl\.join\(|in swarm\.|SwarmCallback",
@@ -49,14 +53,15 @@ def kind_of(listing):
 
 
 def each(kind):
+    """A listing runs with the first release that printed it, or with each if it needs train.py."""
     cases = {
-        listing: pytest.param(
+        (listing, "import train" in listing and release): pytest.param(
             release,
             listing,
             id=f"{release}-{name}",
             marks=[pytest.mark.extended] if re.search(COSTLY, listing, re.M) else [],
         )
-        for release, manual in MANUALS.items()
+        for release, manual in reversed(MANUALS.items())
         for name, listing in manual.items()
         if kind_of(listing) == kind
     }
@@ -137,7 +142,8 @@ def test_a_whole_script_ends_with_one_good_model_and_saves_its_best(release, lis
 
 @each("test")
 def test_a_users_test_passes(release, listing, swarm, live_swarm):
-    names = runpy.run_path("listing.py", {"train": runpy.run_path("train.py")["train"]})
+    given = {"np": np, "digits": digits, "MLP": MLP, "SimpleNamespace": SimpleNamespace}
+    names = runpy.run_path("listing.py", given | {"train": runpy.run_path("train.py")["train"]})
     for test in (value for name, value in names.items() if name.startswith("test_")):
         if inspect.iscoroutinefunction(test):
             asyncio.run(test(live_swarm))
@@ -158,6 +164,21 @@ async def test_an_application_serves_its_nodes_model(release, listing):
     async with TestClient(TestServer(runpy.run_path("listing.py")["make_app"]("anna"))) as client:
         response = await client.post("/predict", json=digits().test[0][:3].tolist())
         assert [label in range(10) for label in await response.json()] == [True] * 3
+
+
+@each("application with samples")
+async def test_an_application_serves_a_model_once_samples_have_arrived(release, listing):
+    names, (x, y) = runpy.run_path("listing.py"), digits().train
+    app = names["make_app"]("anna")
+    async with TestClient(TestServer(app)) as client:
+        assert (await client.post("/predict", json=x[:3].tolist())).status == 503
+        for pixels, label in zip(x[:50].tolist(), y[:50].tolist(), strict=True):
+            await client.post("/samples", json={"pixels": pixels, "label": label})
+        node = app[names["NODE"]]
+        await until(lambda: node.status()["rows"] == 40 and node.model().age > 0)
+        answer = await (await client.post("/predict", json=x[:3].tolist())).json()
+        assert [label in range(10) for label in answer["labels"]] == [True] * 3
+        assert (await client.get("/health")).ok
 
 
 @each("program")

@@ -23,13 +23,15 @@ HERE = Path(__file__).parent
 NORTH = {"name": "north", "bind": "127.0.0.1", "mdns": False}
 
 since_0_4 = pytest.mark.parametrize(
-    "release", ["0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"], indirect=True
+    "release",
+    ["0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13"],
+    indirect=True,
 )
 since_0_5 = pytest.mark.parametrize(
-    "release", ["0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"], indirect=True
+    "release", ["0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13"], indirect=True
 )
 since_0_6 = pytest.mark.parametrize(
-    "release", ["0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12"], indirect=True
+    "release", ["0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13"], indirect=True
 )
 
 

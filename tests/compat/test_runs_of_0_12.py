@@ -1,4 +1,4 @@
-"""Runs by epochs with a privacy budget, with Opacus, or with a best score, as 0.12 stored them.
+"""Runs by epochs with a privacy budget, with Opacus, or with a best score, from 0.12 on.
 
 In the unfinished ones, both members were interrupted after 28 of their 40 steps.
 """
@@ -15,7 +15,7 @@ from tests.cli.commands import json_output, output
 from tests.compat.test_epochs_of_0_9 import members
 from tests.compat.test_results import assert_kept
 
-pytestmark = pytest.mark.parametrize("release", ["0.12"], indirect=True)
+pytestmark = pytest.mark.parametrize("release", ["0.12", "0.13"], indirect=True)
 
 
 def continued(run, train):
