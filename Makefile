@@ -31,7 +31,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
 .PHONY: install demo test test-slow test-lowest test-newest test-extended check format fuzz bench docs dist clean
-.PHONY: test-windows test-extended-pinned check-lint check-security check-types check-types-windows
+.PHONY: test-part test-windows test-extended-pinned check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
@@ -77,22 +77,56 @@ $(DEMO_STAMP): pyproject.toml constraints.txt
 demo: $(DEMO_STAMP)  ## six real nodes on this machine, with faults, in a minute; installs little
 	@$(BIN)/p2pfl demo $(ARGS)
 
-# three at a time, as many tests wait
-PYTEST := $(BIN)/pytest -n 3 --dist worksteal --durations=$(SLOWEST)
+# nproc obeys the variables of OpenMP, and overlooks a container's quota
+CORES := $(shell { env -u OMP_NUM_THREADS -u OMP_THREAD_LIMIT nproc || getconf _NPROCESSORS_ONLN || echo 2; \
+	awk '$$1 != "max" { print int(($$1 + $$2 - 1) / $$2) }' /sys/fs/cgroup/cpu.max; } 2>/dev/null | sort -n | head -n 1)
+# one more than the cores, as many tests wait
+WORKERS ?= $(shell expr $(CORES) + 1)
+PYTEST := $(BIN)/pytest -n $(WORKERS) --dist worksteal --durations=$(SLOWEST)
+
+# tests/accelerator adds a device to torch for good, so it shares no process with other tests
+NAMED = $(filter tests tests/% ./tests ./tests/%,$(ARGS))
+ACCELERATOR = $(filter tests/accelerator% ./tests/accelerator%,$(NAMED))
+BESIDE_ACCELERATOR = $(if $(ACCELERATOR),$(filter-out $(ACCELERATOR),$(NAMED)))
 
 test: install  ## the quick tier, in three to four minutes on two cores; with ARGS, those tests of both tiers
-	$(if $(ARGS),$(BIN)/pytest $(ARGS),$(PYTEST) -m 'not slow')
+ifeq ($(BESIDE_ACCELERATOR),)
+	$(PYTEST) $(if $(ARGS),-m 'not extended' $(ARGS),-m 'not slow')
+else
+	$(PYTEST) -m 'not extended' $(filter-out $(ACCELERATOR),$(ARGS)); first=$$?; \
+		$(PYTEST) -m 'not extended' $(filter-out $(BESIDE_ACCELERATOR),$(ARGS)) && exit $$first
+endif
 
 test-slow: install  ## the slower tier, in over half an hour; tests with real processes come last, when the cores are free
 	$(PYTEST) -m 'slow and not extended' --ignore=tests/integration; first=$$?; \
 		$(PYTEST) -m 'slow and not extended' tests/integration && exit $$first
+
+# Both tiers in parts that have each test once; one line, since .ci/run reads it with sed
+PARTS := quick products loop epochs node sim commands integration rest
+# A slow test belongs to the part with the nearest path, so `rest` has those of a new folder.
+PATHS_products := tests/products
+PATHS_loop := tests/loop
+PATHS_epochs := tests/updates $(sort $(wildcard tests/loop/test_epoch*.py tests/loop/test_together*.py))
+PATHS_node := tests/build tests/core tests/lan tests/node tests/results
+PATHS_sim := tests/fuzz tests/scenario tests/sim
+PATHS_commands := tests/cli tests/docs tests/page
+PATHS_integration := tests/integration
+PATHS_rest := tests
+OF_OTHER_PARTS = $(filter $(addsuffix /%,$(PATHS_$(PART))),$(foreach part,$(PARTS),$(PATHS_$(part))))
+SELECT_SLOW = -m 'slow and not extended' $(PATHS_$(PART)) $(addprefix --ignore=,$(OF_OTHER_PARTS))
+SELECT_quick := -m 'not slow' tests $(addprefix --ignore=,$(PATHS_products))
+SELECT_products := -m 'not extended' $(PATHS_products)
+
+test-part: install  ## one part of both tiers: make test-part PART=products
+	$(if $(filter $(PARTS),$(PART)),,$(error PART is '$(PART)', but must be one of: $(PARTS)))
+	$(PYTEST) $(or $(SELECT_$(PART)),$(SELECT_SLOW)) $(ARGS)
 
 test-lowest:  ## the quick tests that need no torch, with the lowest versions that pyproject.toml allows
 	$(PYTHON) -m venv --clear $(LOWEST)
 	$(PYTHON) tests/lowest.py > $(LOWEST)/lowest.txt
 	$(LOWEST)/bin/pip install --quiet --disable-pip-version-check -r $(LOWEST)/lowest.txt -e . \
 		hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
-	$(LOWEST)/bin/pytest -n 3 --dist worksteal -m 'not slow' $(WITHOUT_TORCH)
+	$(LOWEST)/bin/pytest -n $(WORKERS) --dist worksteal -m 'not slow' $(WITHOUT_TORCH)
 
 test-newest:  ## the same tests on the newest Python, with the newest libraries; micromamba fetches a missing Python
 	rm -rf $(NEWEST)
@@ -101,7 +135,7 @@ test-newest:  ## the same tests on the newest Python, with the newest libraries;
 	else echo "install Python $(NEWEST_PYTHON) or micromamba"; exit 1; fi
 	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --prefer-binary \
 		-e '.[demo,watch]' $(TEST_PACKAGES)
-	$(NEWEST)/bin/pytest -n 3 --dist worksteal --durations=$(SLOWEST) -m 'not slow' $(WITHOUT_TORCH)
+	$(NEWEST)/bin/pytest -n $(WORKERS) --dist worksteal --durations=$(SLOWEST) -m 'not slow' $(WITHOUT_TORCH)
 
 $(WINE)/.installed: pyproject.toml constraints.txt tests/windows/install.sh | install
 	tests/windows/install.sh $(BIN)/python $(WINE) '.[demo,watch]' $(TEST_PACKAGES)
@@ -110,7 +144,7 @@ $(WINE)/.installed: pyproject.toml constraints.txt tests/windows/install.sh | in
 test-windows: export WINE_DIR := $(abspath $(WINE))
 test-windows: $(WINE)/.installed  ## the same tests on Windows's Python under Wine, and then Windows beside Linux; as root
 	PYTHONUTF8=1 tests/windows/offline.sh tests/windows/python.sh -m pytest \
-		$(or $(ARGS),-n 3 --dist worksteal -m 'not slow' $(WITHOUT_TORCH)); first=$$?; \
+		$(or $(ARGS),-n $(WORKERS) --dist worksteal -m 'not slow' $(WITHOUT_TORCH)); first=$$?; \
 		$(if $(ARGS),,tests/windows/offline.sh $(BIN)/pytest tests/windows &&) exit $$first
 
 test-extended:  ## before a release, one to four hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python, Windows
@@ -120,8 +154,8 @@ test-extended:  ## before a release, one to four hours of CPU: all scenarios, JA
 test-extended-pinned: install
 	@$(PIP_INSTALL) $(PINS) -e '.[frameworks]'
 	failed=0; \
-		$(BIN)/pytest -n 2 --dist worksteal --durations=$(SLOWEST) -m extended || failed=1; \
-		$(BIN)/pytest -n 2 --dist worksteal --durations=$(SLOWEST) tests/extended || failed=1; \
+		$(BIN)/pytest -n $(CORES) --dist worksteal --durations=$(SLOWEST) -m extended || failed=1; \
+		$(BIN)/pytest -n $(CORES) --dist worksteal --durations=$(SLOWEST) tests/extended || failed=1; \
 		$(BIN)/python benchmarks/result.py || failed=1; \
 		exit $$failed
 

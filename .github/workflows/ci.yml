@@ -14,16 +14,20 @@ concurrency:
 
 jobs:
   linux:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [check, quick, products, loop, epochs, node, sim, commands, integration, rest]
     # Debian as root, where .ci/run installs Chromium and the other tools that tests need.
     # The tests with real links make network namespaces, which needs a privileged container.
     runs-on: ubuntu-latest
     container:
       image: python:3.11-bookworm
       options: --privileged --init
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.part }}
 
   without-torch:
     strategy:
@@ -56,4 +60,5 @@ jobs:
         run: |
           read -ra folders <<<"$(sed -n 's/^WITHOUT_TORCH := .*,\(.*\))$/\1/p' Makefile)"
           test "${#folders[@]}" -gt 0
-          python -m pytest -n 3 --dist worksteal -m 'not slow' "${folders[@]/#/tests/}"
+          workers=$(python -c 'import os; print(os.cpu_count() + 1, end="")')
+          python -m pytest -n "$workers" --dist worksteal -m 'not slow' "${folders[@]/#/tests/}"
