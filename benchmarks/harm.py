@@ -33,7 +33,7 @@ from _shared.report import finish, progress, table
 from _shared.results import Figures, Results, difference, digest, join_options, resumable
 from _skew import runners
 
-from p2pfl.errors import RunError, TaskError
+from p2pfl.errors import ProgramError
 
 REMEDIES_OFF = {
     "epochs": ["train.common_steps=false", "train.freeze_batchnorm=false"],
@@ -51,8 +51,9 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
         return runners.pooled(script, seed, scripts_of)
     try:
         return runners.in_swarm(script, seed, mode, join_options(keys), scripts_of)
-    except (RunError, TaskError) as error:
-        print(f"script {number} scores 0 with {' '.join(keys) or 'the defaults'}: {error}")
+    except ProgramError as error:  # as when the training diverges
+        cause = str(error).splitlines()[-1]
+        print(f"script {number} scores 0 with {' '.join(keys) or 'the defaults'}: {cause}")
         return {"accuracy": 0.0}
 
 

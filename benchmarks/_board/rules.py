@@ -68,7 +68,7 @@ RULES = {
     "shared-schedule": _train("share_schedule=false"),
     "masses": _train("weighting=equal"),
     "common-steps": _train("common_steps=false"),
-    "frozen-batchnorm": _train("freeze_batchnorm=false"),
+    "corrected-batchnorm": _train("freeze_batchnorm=false"),
     "gain-cap": Switch(names={"p2pfl.updates.rules.local.gain._CAP_OF_FEW": math.inf}),
     "beta-by-size": _train("momentum=0.9"),
     "clip": _core("update.momentum.JUMP", math.inf),

@@ -76,13 +76,13 @@ class TrainConfig(WithAuto):
     )
     common_steps: bool = Field(
         True,
-        description="in a run by epochs, begin some steps at the common model. auto: if the "
-        "members' updates have little in common, or with privacy",
+        description="in a run by epochs, begin some steps at the common model. auto: with privacy, "
+        "or if the members' first updates have little in common and compression leaves little out",
     )
     freeze_batchnorm: bool = Field(
         True,
-        description="in a run by epochs, normalise by the members' mean statistics from 10 or "
-        "30 % of the run on, and centre and clip gradients then. auto: if their statistics differ",
+        description="in a run by epochs, freeze BatchNorm at the members' mean statistics, and "
+        "centre and clip gradients. auto: correct it towards those instead. false: do neither",
     )
     evaluate_every_s: Positive = Field(
         2.0,

@@ -25,9 +25,10 @@ _PER_UPDATE = 3
 _START_BATCHES, _START_UPDATES = 100, 16
 """A member judges the data until it is past both. Later on, all have learnt what their rows have in
 common, so that even the updates of IID data disagree."""
-_CARRIED_MIN = 0.35
+_CARRIED_MIN = 0.5
 """Of the unsent training. If updates carry less, such a step repeats much that it does not see."""
-_CARRIED_UPDATES = 8
+_CARRIED_UPDATES = 6
+"""That share is a moving average over so many updates, since matrices take turns in them."""
 
 
 class CommonSteps:
@@ -56,8 +57,9 @@ class CommonSteps:
             return
         self._updates += 1
         carried = move.squared_norm / unsent_norm**2
-        self._carried += (carried - self._carried) / min(self._updates, 3 * _CARRIED_UPDATES)
-        if self._updates >= _CARRIED_UPDATES and self._carried < _CARRIED_MIN:
+        # the first update does not count, since it is kept small until the link is measured
+        self._carried += (carried - self._carried) / min(self._updates - 1 or 1, _CARRIED_UPDATES)
+        if self._updates > _CARRIED_UPDATES and self._carried < _CARRIED_MIN:
             self._handoff.send(Remedies.NO_COMMON_STEPS | Remedies.THIN_UPDATES)
 
     @property

@@ -15,12 +15,11 @@ from p2pfl.node.components import Components
 from p2pfl.updates.replication.handoff import Handoff
 from p2pfl.updates.rules.local.norm_correction import NormCorrection
 from p2pfl.updates.rules.model.update import BatchStatistics
-from p2pfl.updates.rules.plan.progress import DONE
 from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.training.weighing import data_shares
 
 _SPAN_BATCHES = 10
-"""Statistics are measured over so many batches of the longest plan."""
+"""Statistics are measured over so many batches per member."""
 _BYTES_SHARE = 0.08
 """They add at most so much to the bytes of a member's updates."""
 _TRY_FREEZING = (
@@ -45,17 +44,16 @@ class Correction:
 
     def follow(self) -> None:
         """Call after each step, before its update is made."""
-        handoff, reached = self._handoff, self._handoff.progress.trained.reached
+        handoff, work = self._handoff, self._handoff.progress.work
+        # The progress would not do as a clock, since it stands still while a newcomer catches up.
+        now, span = sum(one.batches for one in work.values()), _SPAN_BATCHES * len(work)
         was_on, self._is_on = self._is_on, handoff.remedies.corrects and not handoff.is_alone
-        if not (self._is_on and was_on) or reached < self._begin:
-            self._begin = reached
+        if not (self._is_on and was_on) or now < self._begin:
+            self._begin = now
             return
-        span = _SPAN_BATCHES * DONE // max(one.plan for one in handoff.progress.work.values())
-        if reached // span > self._begin // span:
-            self._unsent = self._rule.record_own(
-                self._begin, reached, self._layers.take_statistics()
-            )
-            self._begin = reached
+        if now // span > self._begin // span:
+            self._unsent = self._rule.record_own(self._begin, now, self._layers.take_statistics())
+            self._begin = now
             self._update()
         self._compare()
 
@@ -74,8 +72,7 @@ class Correction:
             key: shares[key] for key in shares if key == handoff.me or key in handoff.present
         }
         self._layers.correct_by(correction := self._rule.correction(present))
-        # early on, the weights change so fast that even IID data give different statistics
-        may_advise = self._begin > DONE // 2 and Remedies.WANTS_FREEZING not in handoff.remedies
+        may_advise = Remedies.WANTS_FREEZING not in handoff.remedies
         if may_advise and self._rule.spread(correction) > DIFFERENT:
             self._node.progress.warn_once(_TRY_FREEZING)
 

@@ -28,7 +28,6 @@ from p2pfl.updates.training.weighing import data_shares
 from p2pfl.updates.training.weights import Weights
 
 _TENTH = DONE // 10
-_FREEZE_AT = 3 * _TENTH
 _SKIPPED_MAX = 16
 """A `GradScaler` may skip the first steps while it halves its scale from 2**16. No hook sees those
 either, and a refusal cannot be taken back."""
@@ -147,12 +146,16 @@ class RunningStatistics:
             vote.obstacle = _OTHER_BUFFERS
         elif self._cannot_clip and self._steps > _SKIPPED_MAX:
             vote.obstacle = _UNSEEN
+        # after a tenth of the run, or up to three if the statistics need them to settle
+        plan = max(one.plan for one in handoff.progress.work.values())
+        settled = round(self._layers.warm_up_batches) * DONE // plan if self._layers else 0
+        point = min(max(settled, _TENTH), 3 * _TENTH)
         if self.is_averaging:
             others = (one for key, one in handoff.progress.others.items() if key in handoff.present)
-            if reached > _FREEZE_AT + _TENTH or all(one.reached >= _FREEZE_AT for one in others):
+            if reached > point + _TENTH or all(one.reached >= point for one in others):
                 self.is_averaging = False
                 vote.ask()
-        elif reached >= _FREEZE_AT and vote.is_open and len(handoff.present) > 1:
+        elif reached >= point and vote.is_open and len(handoff.present) > 1:
             self.average_with(handoff.present, self._layers.since_mark() if self._layers else None)
             self.is_averaging = True
         self._mark_if_due()

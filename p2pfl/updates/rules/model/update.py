@@ -93,9 +93,10 @@ class Content(NamedTuple):
 
 
 class BatchStatistics(NamedTuple):
-    """What the BatchNorm layers of an author have seen between two points of the progress.
+    """What the BatchNorm layers of an author have seen in one span of the run.
 
     Attributes:
+        begin, end: the batches of all members together, as far as the author knew them.
         values: float16; each channel's mean divided by its deviation, and then the logarithm of
             each deviation.
     """
