@@ -13,6 +13,7 @@ from p2pfl.updates.rules.model.products import Matrix
 from tests.accelerator.standin import NAME
 from tests.loop.programs import Loops, join
 from tests.updates.slopes import check_common_steps
+from tests.updates.test_correction import check_correction
 
 
 def values(tensors):
@@ -139,3 +140,7 @@ def test_without_room_for_a_mirror_the_model_is_copied(loops, device, monkeypatc
 @pytest.mark.parametrize(("dtype", "moves_to"), [(torch.float32, "cpu"), (torch.bfloat16, None)])
 def test_steps_from_the_common_model_lose_nothing_on_a_device(device, dtype, moves_to):
     check_common_steps(NAME, dtype, moves_to)
+
+
+def test_batchnorm_is_corrected_on_the_device(device):
+    check_correction(Loops(), NAME)

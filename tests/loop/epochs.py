@@ -48,12 +48,12 @@ class Script:
         return self
 
 
-def add_host(loops, size=5):
+def add_host(loops, size=5, layout=None):
     """Put all devices so far behind NATs; return what starts a host without data for them."""
     for device in loops.world.hosts:
         device.site = device.name
     host = loops.host("host")
-    layout = ArrayWeights(np.zeros(size, np.float32), None, {}).layout
+    layout = layout or ArrayWeights(np.zeros(size, np.float32), None, {}).layout
     config = NodeConfig(swarm="loop", name="host")
     return lambda: loops.world.start(host, Program(NoData(layout), config))
 

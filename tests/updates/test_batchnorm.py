@@ -1,9 +1,8 @@
-"""Running statistics are the members' mean at barriers, and are frozen where they differ."""
+"""Running statistics are the members' mean at barriers, and are frozen if a key says so."""
 
 import asyncio
 import copy
 import pickle  # noqa: TID251 (as torch.save does with a whole model)
-import re
 from functools import partial
 
 import pytest
@@ -14,6 +13,7 @@ from tests.sim.sites import until
 torch = pytest.importorskip("torch")
 nn = torch.nn
 pytestmark = pytest.mark.slow
+FREEZE = {"freeze_batchnorm": True}
 
 
 class Site:
@@ -63,9 +63,9 @@ def test_every_barrier_has_the_weighted_mean_whoever_arrives_last():
     assert not a.frozen
 
 
-def test_different_statistics_are_frozen_at_their_mean_and_the_model_stays_plain(capfd):
-    a, b = Loops().together(a=Site("a", 0, quiet=False), b=Site("b", 10))
-    assert 0.6 < len(a.frozen) / a.steps < 0.7
+def test_one_members_key_freezes_them_at_their_mean_and_the_model_stays_plain(capfd):
+    a, b = Loops().together(a=Site("a", 0, quiet=False, train=FREEZE), b=Site("b", 10))
+    assert 0.78 < len(a.frozen) / a.steps < 0.88
     assert set(a.frozen) == set(b.frozen) == {a.met[-1]}
     assert a.met[-1] == pytest.approx(5, abs=0.1)
     assert capfd.readouterr().err.count("BatchNorm is frozen") == 1
@@ -82,7 +82,7 @@ def test_equal_statistics_are_frozen_only_if_a_member_asks_for_it(key, is_frozen
 
 
 def test_gradients_are_clipped_to_twice_their_usual_norm_only_while_frozen():
-    a, norms = Site("a", 0), {True: [], False: []}
+    a, norms = Site("a", 0, train=FREEZE), {True: [], False: []}
     a.norm.weight.register_hook(torch.zeros_like)
     a.norm.bias.register_hook(lambda gradient: gradient * (1 if a.norm.training else 100))
     a.optimizer.register_step_post_hook(
@@ -92,17 +92,31 @@ def test_gradients_are_clipped_to_twice_their_usual_norm_only_while_frozen():
     assert (set(norms[True]), set(norms[False])) == ({0.5}, {1.0})
 
 
-@pytest.mark.parametrize("is_opposed", [False, True])
-def test_a_small_difference_freezes_early_if_the_updates_differ_too(is_opposed, capfd):
-    a, b = Site("a", 0, quiet=False), Site("b", 0.3)
-    b.optimizer.param_groups[0]["maximize"] = is_opposed
-    a.norm.momentum = b.norm.momentum = 0.4  # settled by a tenth of the run
-    loops = Loops()
-    loops.host("a", 0.1), loops.host("b", 0.1)
-    loops.together(a=a, b=b)
-    assert len(a.frozen) / a.steps == pytest.approx(0.85 * is_opposed, abs=0.05)
-    announced = re.findall(r"\(train\.(\w+)\)", capfd.readouterr().err)
-    assert announced == ["freeze_batchnorm", "common_steps"] * is_opposed
+@pytest.mark.parametrize("has_key", [True, False])
+def test_a_second_run_keeps_the_frozen_statistics_or_says_that_it_thaws_them(has_key):
+    def twice(name, level):
+        first = Site(name, level, train=FREEZE)()
+        return first, Site(name, level + 2, train=FREEZE if has_key else {})()
+
+    (first, a), _ = Loops().together(a=partial(twice, "a", 0), b=partial(twice, "b", 10))
+    assert a.frozen == [first.frozen[0]] * (a.steps - 1) * has_key
+    assert any("thaws it" in one for one in a.warnings) != has_key
+
+
+def test_update_bn_fills_frozen_statistics_until_the_next_step():
+    a, found = Site("a", 0, train=FREEZE), []
+
+    def step_and_recalibrate(swarm):
+        Site.step(a, swarm)
+        if a.steps == 50:
+            torch.optim.swa_utils.update_bn([torch.full((8, 4), 7.0)], a.model)
+            found.extend(a.norm.running_mean.tolist())
+
+    a.step = step_and_recalibrate
+    Loops().together(a=a, b=Site("b", 10))
+    assert found == [7] * 4
+    assert set(a.frozen) == {a.met[-1]}
+    assert len(a.frozen) > 60
 
 
 def shrink_inputs(_, inputs):
@@ -121,7 +135,9 @@ def test_a_small_frozen_variance_has_no_rest_of_the_initial_one():
 
 
 def test_one_member_forbids_freezing_for_all():
-    _, b = Loops().together(a=Site("a", 0, train={"freeze_batchnorm": False}), b=Site("b", 10))
+    _, b = Loops().together(
+        a=Site("a", 0, train={"freeze_batchnorm": False}), b=Site("b", 10, train=FREEZE)
+    )
     assert not b.frozen
     assert "train.freeze_batchnorm = false" in b.warnings[0]
 
@@ -137,7 +153,7 @@ def test_a_script_can_recalibrate_at_a_barrier_without_moving_the_frozen_statist
             torch.optim.swa_utils.update_bn([torch.full((8, 4), 7.0)], site.model)
             assert site.norm.running_mean.tolist() == [7] * 4
 
-    a, _ = Loops().together(a=Site("a", 0, at_barrier=recalibrate), b=Site("b", 10))
+    a, _ = Loops().together(a=Site("a", 0, at_barrier=recalibrate, train=FREEZE), b=Site("b", 10))
     assert [*a.met, a.frozen[-1]] == pytest.approx([5] * 5, abs=0.1)
 
 
@@ -145,8 +161,8 @@ def test_a_script_can_recalibrate_at_a_barrier_without_moving_the_frozen_statist
 def test_restarted_and_late_members_go_on_with_the_frozen_statistics(restarted):
     loops, levels = Loops(), {"a": 0, "b": 10, "c": 30}
     first, later = (
-        {name: Site(name, levels[name], checkpoint_every_s=0.5) for name in names}
-        for names in ("ab", restarted or "c")
+        {name: Site(name, levels[name], checkpoint_every_s=0.5, train=train) for name in names}
+        for names, train in (("ab", FREEZE), (restarted or "c", {}))
     )
     for name in levels:
         loops.host(name, 0.2)
@@ -167,7 +183,7 @@ def test_restarted_and_late_members_go_on_with_the_frozen_statistics(restarted):
 
 @pytest.mark.parametrize(("unseen_steps", "refuses"), [(3, False), (999, True)])
 def test_a_late_member_freezes_only_once_its_steps_can_be_clipped(unseen_steps, refuses):
-    loops, a, late = Loops(), Site("a", 0), Site("c", 30)
+    loops, a, late = Loops(), Site("a", 0, train=FREEZE), Site("c", 30)
     seen_step = late.optimizer.step
     late.optimizer.step = lambda: late.steps > unseen_steps and seen_step()
     loops.host("a", 0.2), loops.host("b", 0.2), loops.host("c", 0.1)

@@ -83,7 +83,7 @@ def test_one_members_key_forbids_them_for_all_and_the_others_are_told(capfd):
 
 
 def test_beside_a_node_that_sends_no_flags_they_give_way_to_a_warning(capfd, monkeypatch):
-    monkeypatch.setattr(links, "pack", lambda message: pack(message[:-1]))  # as release 0.12
+    monkeypatch.setattr(links, "pack", lambda message: pack(message[:-2]))  # as release 0.12
     a, _ = Loops().together(a=partial(pull, "a", 1), b=partial(pull, "b", -1))
     assert ANNOUNCEMENT not in capfd.readouterr().err
     assert "a node of release 0.12" in a[2][0]

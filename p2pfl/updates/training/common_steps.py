@@ -53,9 +53,9 @@ class CommonSteps:
     def on_update(self, move: Move, unsent_norm: float) -> None:
         """Take an own update, and the norm that it would have had without compression."""
         flags = self._handoff.remedies
+        self._updates += unsent_norm > 0
         if not unsent_norm or flags & (Remedies.WANTS_COMMON_STEPS | Remedies.NO_COMMON_STEPS):
             return
-        self._updates += 1
         carried = move.squared_norm / unsent_norm**2
         # the first update does not count, since it is kept small until the link is measured
         self._carried += (carried - self._carried) / min(self._updates - 1 or 1, _CARRIED_UPDATES)

@@ -15,7 +15,6 @@ from p2pfl.node.components import Components
 from p2pfl.updates.replication.handoff import Handoff
 from p2pfl.updates.rules.local.norm_correction import NormCorrection
 from p2pfl.updates.rules.model.update import BatchStatistics
-from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.training.weighing import data_shares
 
 _SPAN_BATCHES = 10
@@ -72,8 +71,7 @@ class Correction:
             key: shares[key] for key in shares if key == handoff.me or key in handoff.present
         }
         self._layers.correct_by(correction := self._rule.correction(present))
-        may_advise = Remedies.WANTS_FREEZING not in handoff.remedies
-        if may_advise and self._rule.spread(correction) > DIFFERENT:
+        if self._rule.spread(correction) > DIFFERENT:
             self._node.progress.warn_once(_TRY_FREEZING)
 
     def for_update(self, nbytes: int) -> BatchStatistics | None:

@@ -8,7 +8,13 @@ from p2pfl.errors import WireError
 from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.updates.rules.model.notes import Answer, Call, Note, Part, Proposal, Score
 from p2pfl.updates.rules.model.records import pack, unpacker
-from p2pfl.updates.rules.model.update import Content, Entry, pack_update, unpack_update
+from p2pfl.updates.rules.model.update import (
+    BatchStatistics,
+    Content,
+    Entry,
+    pack_update,
+    unpack_update,
+)
 from p2pfl.updates.rules.network.authorship import Authorship
 from p2pfl.updates.rules.plan.seats import Roster, Seat
 
@@ -58,6 +64,17 @@ def sites():
 
 def refused():
     return pytest.raises(WireError, match="lacks that member's signature")
+
+
+def test_batch_statistics_are_signed_apart_so_that_an_older_node_can_check_the_rest(sites):
+    a, b, _ = sites
+    data = pack_update(Entry(b.key, 1, 1), Content(), BatchStatistics(0, 20, b"true"))
+    update = unpack_update(b.authorship.signed_update(RUN, ORIGIN, data))
+    assert a.can_take(update)
+    assert a.can_take(unpack_update(pack(update[:3])))
+    forged = update.batch_statistics._replace(values=b"fake")
+    with refused():
+        a.can_take(update._replace(batch_statistics=forged))
 
 
 def test_an_update_needs_its_authors_seat_and_signature(sites):

@@ -61,4 +61,9 @@ class Remedies(IntFlag):
         return remedy in self and not self & (remedy.refusal | Remedies.OLDER_NODE)
 
 
-_BARS_CORRECTION = Remedies.FREEZE_BATCHNORM | Remedies.NO_FREEZE_BATCHNORM | Remedies.BEFORE_0_14
+_BARS_CORRECTION = (
+    Remedies.WANTS_FREEZING
+    | Remedies.FREEZE_BATCHNORM
+    | Remedies.NO_FREEZE_BATCHNORM
+    | Remedies.BEFORE_0_14
+)
