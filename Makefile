@@ -191,7 +191,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 bench: install  ## the main benchmarks of docs/benchmarks.md
 	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free ddp-by-speed-free epochs \
 		--more-epochs 5 --seeds 551 552 553
-	@for script in recipes crowd skew race departures privacy report_auc exchange footprint memory models simulator engines staleness; do \
+	@for script in recipes crowd skew harm race departures privacy report_auc exchange footprint memory models simulator engines staleness; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/crowd.py 16 --steps 1500 --seeds 741
 	$(BIN)/python benchmarks/board.py --without stages

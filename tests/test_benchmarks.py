@@ -170,8 +170,23 @@ def test_the_runners_of_skew_have_the_same_batches_and_fedavg_the_swarms_bytes(
     monkeypatch.setattr("_shared.commit.Checkout.call", lambda _, call, *given: call(*given))
     monkeypatch.setattr(torch, "set_flush_denormal", bool)  # it would last into other tests
 
-    pooled, epochs, _, _, fedavg, every_step, published = command("skew graphs --seeds 1")["graphs"]
+    pooled, epochs, _, _, fedavg, every_step, published = command(
+        "skew graphs --seeds 1 --step-ms 0"
+    )["graphs"]
 
     assert every_step["accuracy"] == pytest.approx(pooled["accuracy"], abs=0.1)
     assert fedavg["MB"] == pytest.approx(min(epochs["MB"], every_step["MB"]), rel=0.1)
     assert published["runner"].startswith("published")
+
+
+def test_the_search_for_harm_confirms_a_loss_only_on_further_seeds(command, load, monkeypatch):
+    def measure(_checkout, _function, number, repeat, mode, keys):
+        if mode == "pooled":
+            return {"accuracy": 10 if number == 1 else 90}
+        losses = {0: 30 * (repeat == 0), 2: 5, 3: -1}
+        return {"accuracy": 80 - (0 if keys else losses[number])}
+
+    monkeypatch.setattr(load("_shared.commit").Checkout, "call", measure)
+    found = command("harm --first 0 --count 3")
+    assert [row["script"] for row in found["scripts"]] == [0, 2, 3]
+    assert [(row["script"], row["gain"]) for row in found["repeated"]] == [(2, -5), (0, 0)]

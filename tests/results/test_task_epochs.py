@@ -132,3 +132,26 @@ def test_a_task_applies_both_remedies_for_different_data(caplog):
     assert any(modes)
     assert not any(modes[len(modes) // 2 :])
     assert disk.choose().saved.provenance.sealed.seal.mean_score("accuracy") > 0.7
+
+
+@pytest.mark.slow
+def test_a_task_corrects_batchnorm_by_default():
+    nn = pytest.importorskip("torch.nn", reason="torch is not installed")
+    shifts = {}
+
+    class Scanner(nn.BatchNorm1d):
+        """Each node's inputs lie 100 above those of the node before."""
+
+        def forward(self, x):
+            if not (self.training and x.requires_grad):
+                return super().forward(x)
+            shifts.setdefault(self, 0)
+            outputs = super().forward(x + 100 * list(shifts).index(self))
+            shifts[self] = outputs.mean().item()
+            return outputs
+
+    task = task_of(
+        "digits", model=lambda: nn.Sequential(nn.Linear(64, 10), Scanner(10, affine=False))
+    )
+    run(task, [0.05, 0.05])
+    assert [min(shifts.values()), max(shifts.values())] == pytest.approx([-1, 1], abs=0.1)
