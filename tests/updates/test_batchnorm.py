@@ -103,6 +103,15 @@ def test_a_second_run_keeps_the_frozen_statistics_or_says_that_it_thaws_them(has
     assert any("thaws it" in one for one in a.warnings) != has_key
 
 
+def test_a_member_alone_in_its_second_run_freezes_nothing():
+    def twice():
+        assert Site("a", 0, train=FREEZE)().frozen
+        return Site("a", 20, wait_for=1, train=FREEZE)()
+
+    a, _ = Loops().together(a=twice, b=Site("b", 10))
+    assert (a.frozen, a.met[-1]) == ([], pytest.approx(20, abs=0.1))
+
+
 def test_update_bn_fills_frozen_statistics_until_the_next_step():
     a, found = Site("a", 0, train=FREEZE), []
 

@@ -31,7 +31,7 @@ class CorrectedNorms:
 
     def __init__(self, layers: Sequence[_BatchNorm]) -> None:
         self._layers = [_Layer(one) for one in layers]
-        self.channels = [one.num_features for one in layers]
+        self.channels = [len(one.scale) for one in self._layers]
 
     def apply(self) -> None:
         """See `BatchNorms`."""
@@ -70,15 +70,19 @@ class _Layer:
 
     def __init__(self, layer: Any) -> None:
         self.layer = layer
+        self._plain_forward = layer.forward
         # TorchScript cannot compile this method
         self.overrides: Overrides = Overrides(
             layer, forward=self._forward, __prepare_scriptable__=lambda: self.overrides.remove()
         )
-        self.sums = torch.zeros(3, layer.num_features, dtype=torch.float32)
-        self.shift, self.scale = torch.zeros(layer.num_features), torch.ones(layer.num_features)
+        channels = len(layer.running_mean)  # a lazy layer may not know its `num_features`
+        self.sums = torch.zeros(3, channels, dtype=torch.float32)
+        self.shift, self.scale = torch.zeros(channels), torch.ones(channels)
 
     def apply(self) -> None:
         if not self.overrides.is_applied:
+            if self.layer.forward == self._forward:  # a library has put it back, after its own hook
+                del self.layer.forward
             self._plain_forward = self.layer.forward
             self.overrides.apply()
         if self.sums.device != (device := self.layer.running_mean.device):
@@ -87,7 +91,7 @@ class _Layer:
                 self.sums, self.shift, self.scale = moved
 
     def _forward(self, *args: Any, **named: Any) -> Any:
-        if not self.layer.training:
+        if not self.layer.training or _is_traced(args):
             return self._plain_forward(*args, **named)
         with _Interception(self):
             return self._plain_forward(*args, **named)
@@ -108,7 +112,11 @@ class _Layer:
             return functional.batch_norm(
                 batch, running_mean, running_var, weight, bias, training, momentum, eps
             )
-        shift, scale = (one.to(self.layer.running_mean) for one in (self.shift, self.scale))
+        # a variance may exceed float16
+        like = (
+            self.sums if self.layer.running_mean.dtype == torch.float16 else self.layer.running_mean
+        )
+        shift, scale = (one.to(batch.device, like.dtype) for one in (self.shift, self.scale))
         gain, offset = (scale, shift) if weight is None else (weight * scale, weight * shift)
         offset = offset if bias is None else offset + bias
         # with a momentum of 1, these two get the statistics of the batch
@@ -117,10 +125,21 @@ class _Layer:
         if running_mean is not None and running_var is not None:
             self.sums.add_(torch.stack([mean, variance, torch.ones_like(mean)]).to(self.sums))
             deviation = (variance + eps).sqrt() / scale
-            # `data` leaves the version alone, as torch's own kernel does
-            running_mean.data.lerp_(mean - shift * deviation, momentum)
-            running_var.data.lerp_((deviation * deviation - eps).relu(), momentum)
+            corrected = mean - shift * deviation, (deviation * deviation - eps).relu()
+            for running, found in zip((running_mean, running_var), corrected, strict=True):
+                # `data` leaves the version alone, as torch's own kernel does
+                running.data.copy_(running.to(found).lerp(found, momentum))
         return output
+
+
+def _is_traced(args: Sequence[Any]) -> bool:
+    """Whether the pass makes an export, or runs under `torch.func`, which bars side effects."""
+    return (
+        torch._C._are_functorch_transforms_active()
+        or torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
+        or getattr(torch.compiler, "is_exporting", bool)()  # torch 2.6 lacks it
+        or any(isinstance(one, torch.fx.Proxy) for one in args)
+    )
 
 
 class _Interception(TorchFunctionMode):

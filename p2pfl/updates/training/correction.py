@@ -20,7 +20,7 @@ from p2pfl.updates.training.weighing import data_shares
 _SPAN_BATCHES = 10
 """Statistics are measured over so many batches per member."""
 _BYTES_SHARE = 0.08
-"""They add at most so much to the bytes of a member's updates."""
+"""They may take so much on top of the bytes that the pace allows a member's updates."""
 _TRY_FREEZING = (
     "the members' BatchNorm statistics differ much, and are corrected. If they have separate "
     "classes, train.freeze_batchnorm = true may score higher, but it can ruin a run with raw "
@@ -75,7 +75,7 @@ class Correction:
             self._node.progress.warn_once(_TRY_FREEZING)
 
     def for_update(self, nbytes: int) -> BatchStatistics | None:
-        """Return the latest statistics, if they are to travel with an update of this size."""
+        """Return the latest statistics, if they are to travel with an update of this budget."""
         self._debt_bytes = max(self._debt_bytes - _BYTES_SHARE * nbytes, 0.0)
         if self._debt_bytes or self._unsent is None:
             return None

@@ -40,7 +40,10 @@ _OLDER = (
     "BatchNorm is not corrected, so with different data the result may score poorly: a node of "
     "release 0.13 or earlier is in this run; upgrade it for the next one"
 )
-_FORBIDDEN = "BatchNorm is not corrected: another member has train.freeze_batchnorm = false"
+_FORBIDDEN = (
+    "BatchNorm is not corrected: another member has train.freeze_batchnorm = false, or the run "
+    "has had a node of an earlier release"
+)
 _UNKNOWN = (
     "the shared running statistics are not of torch's own norm layers, so they are only averaged; "
     "with different data the result may score poorly, so try GroupNorm"

@@ -51,7 +51,7 @@ class Vote:
     @property
     def has_passed(self) -> bool:
         """Whether all members apply the remedy now."""
-        is_willing = not (self.is_forbidden or self.obstacle)
+        is_willing = not (self.is_forbidden or self.obstacle or self._handoff.is_alone)
         return is_willing and self._handoff.remedies.applies(self._remedy)
 
     @property
@@ -76,7 +76,9 @@ class Vote:
             if not self._has_announced:
                 self._has_announced = True
                 self._say(f"{self._with} (train.{self._key})")
-        elif self._remedy in flags and not (self.is_forbidden or is_quiet):
+        elif self._remedy in flags and not (
+            self.is_forbidden or is_quiet or self._handoff.is_alone
+        ):
             why = f"another member has train.{self._key} = false, or a model that does not allow it"
             if Remedies.OLDER_NODE in flags:
                 why = "a node of release 0.12 is in this run; upgrade it for the next one"

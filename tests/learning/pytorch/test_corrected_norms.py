@@ -96,3 +96,27 @@ def test_a_model_that_is_compiled_already_is_compiled_only_once_more():
     outputs.sum().backward()
     assert_near(model.eval()(X), 2 * CORRECTED)
     assert norms.take_statistics()[0] == pytest.approx([2, 20])
+
+
+def test_a_variance_beyond_float16_leaves_the_running_one_finite():
+    corrected(layer := nn.BatchNorm1d(2).half())
+    assert_near(layer(30 * X.half()), CORRECTED)
+    assert layer.running_var.isfinite().all()
+
+
+def test_a_lazy_layer_that_was_loaded_is_corrected():
+    (layer := nn.LazyBatchNorm1d()).load_state_dict(nn.BatchNorm1d(2).state_dict())
+    layer(X)
+    corrected(layer)
+    assert_near(layer(X), CORRECTED)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*torch.jit", "ignore::torch.jit.TracerWarning")
+def test_transforms_and_exports_in_training_mode_get_the_plain_layer():
+    corrected((model := nn.Sequential(nn.BatchNorm1d(2)))[0])
+    plain, states = nn.BatchNorm1d(2)(X)[:2], torch.func.stack_module_state([model])
+    mapped = torch.vmap(lambda state: torch.func.functional_call(model, state, (X,)))(states)
+    assert_near(mapped[0], plain)
+    assert_near(torch.jit.trace(model, X)(X), plain)
+    assert_near(torch.export.export(model, (X,)).module()(X), plain)

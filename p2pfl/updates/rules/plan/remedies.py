@@ -44,7 +44,7 @@ class Remedies(IntFlag):
     @property
     def kept(self) -> int:
         """What a checkpoint keeps. Members state their keys anew at each start."""
-        kept = self & Remedies.COMMON_STEPS
+        kept = Remedies.NONE if Remedies.THIN_UPDATES in self else self & Remedies.COMMON_STEPS
         if self.applies(Remedies.FREEZE_BATCHNORM):
             kept |= Remedies.FREEZE_BATCHNORM
         elif Remedies.BEFORE_0_14 in self:  # such a node keeps its request, though it was refused
