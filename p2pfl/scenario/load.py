@@ -10,6 +10,7 @@ import difflib
 import importlib.util
 import logging
 from collections.abc import Callable, Iterable
+from copy import deepcopy
 from os.path import exists, isfile
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,7 @@ from typing import Any
 from p2pfl.config import NodeConfig, configuring
 from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.topology import EDGES, Rule, edges
-from p2pfl.errors import ConfigError
+from p2pfl.errors import CodeError, ConfigError
 from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import task_file
@@ -63,9 +64,11 @@ def load(
     typed: dict[str, Any] = {}
     for key, value in map(configuring.parse_override, changes):
         put(values, key, value)
-        put(typed, key, value)
+        put(typed, key, deepcopy(value))  # paths in `values` are rewritten in place
     if seed is not None:
         values["seed"] = seed
+    allow_code |= path.suffix == ".py"
+    _pin_typed_code(values, typed, path.parent, allow_code=allow_code)
     resolve_paths(values, path.parent)
     task, wanted = values.get("task"), typed.get("task")
     is_digits = isinstance(task, dict) and task.get("name") == "digits" and not task.get("tables")
@@ -76,8 +79,28 @@ def load(
     name = task.get("name") if isinstance(task, dict) else task
     wanted = wanted.get("name") if isinstance(wanted, dict) else wanted
     is_typed = isinstance(wanted, str) and Path(str(name)) == Path(wanted)
-    allow_code |= path.suffix == ".py"
     return validated(values, str(path), allow_code=allow_code, allow_task=is_typed)
+
+
+def _pin_typed_code(
+    values: dict[str, Any], typed: dict[str, Any], folder: Path, *, allow_code: bool
+) -> None:
+    """Keep a namesake in the scenario's folder from running in place of a file that was typed.
+
+    Raises:
+        CodeError: there is such a namesake, and `allow_code` is False.
+    """
+    task = typed.get("task")
+    texts = {"task.name": task.get("name") if isinstance(task, dict) else task}
+    for key, text in (texts | {key: typed.get(key) for key in ("code", "program")}).items():
+        file = file_of_program(text) or str(text)
+        own, other = task_file(file), folder / file
+        if own and own.suffix.lower() == ".py" and isfile(other) and not own.samefile(other):
+            if not allow_code:
+                raise CodeError(
+                    f"{file} may mean {own} or {other}, so neither was run; give the full path"
+                )
+            put(values, key, f"{own}{str(text).removeprefix(file)}")
 
 
 def put(values: dict[str, Any], key: str, value: Any) -> None:

@@ -236,3 +236,27 @@ def test_defaults_are_left_out() -> None:
 def test_a_default_of_real_nodes_that_overrides_the_simulators_is_kept(tmp_path: Path) -> None:
     scenario = load(written(tmp_path), ["train.rest_s=120", "status.enabled=true"])
     assert dump(scenario)["node"] == {"train": {"rest_s": 120}, "status": {"enabled": True}}
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "task=own.py",
+        "task.name=./own.py",
+        'task={name="own.py"}',
+        "code=own.py",
+        "program=own.py:f",
+    ],
+)
+def test_a_namesake_beside_the_scenario_never_replaces_a_typed_file(tmp_path, monkeypatch, change):
+    (gift := tmp_path / "gift").mkdir()
+    (gift / "own.py").write_text("raise SystemExit('it ran')")
+    (gift / "sent.toml").write_text("nodes = 2\nduration.seconds = 1")
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(CodeError, match="look at it first"):
+        load("gift/sent.toml", [change])
+    (tmp_path / "own.py").write_text("")
+    with pytest.raises(CodeError, match="give the full path"):
+        load("gift/sent.toml", [change])
+    found = load("gift/sent.toml", [change], allow_code=True)
+    assert (found.code or found.program or found.task.name).startswith(str(tmp_path / "own.py"))
