@@ -33,7 +33,6 @@ from weakref import WeakSet
 import aiohttp
 from aiohttp import hdrs
 from aiohttp.connector import Connection
-from aiohttp.helpers import is_ip_address
 from aiohttp.tracing import Trace
 from yarl import URL
 
@@ -232,7 +231,8 @@ class ProxyConnector(aiohttp.TCPConnector):
     """
 
     def __init__(self, proxy: ForwardProxy | None, **options: Any) -> None:
-        super().__init__(**options)
+        # With aiodns installed, aiohttp would bypass the system's resolver, and miss `pi.local`.
+        super().__init__(resolver=aiohttp.ThreadedResolver(), **options)
         self._proxy = proxy
         self._routes: dict[str, _Routes] = {}
         self._tunnels: WeakSet[ssl.SSLObject] = WeakSet()
@@ -289,10 +289,10 @@ class ProxyConnector(aiohttp.TCPConnector):
         That shields its lookup, and from Python 3.14 on, a cancelled `shield` logs a late error
         with its traceback.
         """
-        if is_ip_address(host):
+        if numeric_host(host) is not None:
             return await super()._resolve_host(host, port, traces)
         # no TaskGroup: the task may outlive the request, and `close` ends it
-        lookup = self._loop.create_task(super()._resolve_host(host, port, traces))
+        lookup = asyncio.get_running_loop().create_task(super()._resolve_host(host, port, traces))
         self._lookups.add(lookup)
         lookup.add_done_callback(self._on_lookup)
         await asyncio.wait([lookup])
@@ -322,7 +322,9 @@ class ProxyConnector(aiohttp.TCPConnector):
             return await super().connect(req, traces, timeout)
         target = join(req.host, req.port or 0)
         # no TaskGroup: the task may outlive the request, and `close` ends it
-        opening = self._loop.create_task(self._tunnel(copy.copy(req), traces, proxy))
+        opening = asyncio.get_running_loop().create_task(
+            self._tunnel(copy.copy(req), traces, proxy)
+        )
         self._opening.add(opening)
         opening.add_done_callback(self._opening.discard)
         try:
