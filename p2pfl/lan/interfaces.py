@@ -29,7 +29,8 @@ from typing import TypeAlias
 
 import ifaddr
 
-from p2pfl.errors import NetworkError
+from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.lan.addresses import parse
 
 Address: TypeAlias = IPv4Interface | IPv6Interface
 Network: TypeAlias = IPv4Network | IPv6Network
@@ -196,6 +197,10 @@ def usable(found: Iterable[Interface]) -> tuple[Interface, ...]:
     reasons = ", ".join(f"{interface.name} ({interface.verdict})" for interface in skipped)
     waiting = [interface.name for interface in skipped if interface.verdict.may_change]
     fix = f"connect {' or '.join(waiting)} to a network, or use " if waiting else "use "
+    for cable in [one for one in skipped if one.verdict is Verdict.LINK_LOCAL][:1]:
+        from p2pfl.support import shell
+
+        fix += f"--interface {shell.quote(cable.name)} for a direct cable, "
     raise NetworkError(
         f"no interface is usable: {reasons or 'this device has none'}; {fix}"
         "--interface lo for nodes on this device only, or --interface NAME for a skipped one"
@@ -242,14 +247,50 @@ def loopback_host(wanted: Sequence[str]) -> str:
     return str(min(hosts, key=lambda host: host.version))
 
 
+def present(wanted: Sequence[str] = ()) -> tuple[Interface, ...]:
+    """List the interfaces as `survey` does; there are none while that fails."""
+    try:
+        return survey(wanted, needs_all=False)
+    except NetworkError:
+        return ()
+
+
 def local_networks() -> list[Network]:
     """The networks that are reached without a router, on any interface."""
-    try:
-        found = survey()
-    except NetworkError:
-        found = ()
-    subnets = [address.network for interface in found for address in interface.addresses]
+    subnets = [address.network for interface in present() for address in interface.addresses]
     return [*_ALWAYS_LOCAL, *subnets]
+
+
+def link_to(ip: IPv4Address | IPv6Address, found: Iterable[Interface]) -> Interface | None:
+    """The interface whose network has this address, a used one if possible; None if none has."""
+    zone = ip.scope_id if isinstance(ip, IPv6Address) else None
+    links = [one for one in found if zone in (None, one.name, str(one.index))]
+    links = [one for one in links if any(ip in address.network for address in one.addresses)]
+    return min(links, key=lambda one: one.verdict is not Verdict.USED, default=None)
+
+
+def within_choice(addresses: Iterable[str], found: Sequence[Interface]) -> list[str]:
+    """Leave out those of a peer's addresses that `--interface` rules out.
+
+    Of a peer that is on a network which was not chosen, only addresses on a chosen one remain.
+    """
+    own = {str(address.ip) for interface in found for address in interface.addresses}
+    links = {text: link_to(ip_address(text), found) for text in addresses}
+    verdicts = {text: link.verdict for text, link in links.items() if link}
+    if any(one is Verdict.NOT_CHOSEN and text not in own for text, one in verdicts.items()):
+        return [text for text, one in verdicts.items() if one is Verdict.USED]
+    return list(links)
+
+
+def source_address(address: str) -> str:
+    """The IP address from which this device reaches `IP:port`, or empty; nothing is sent."""
+    try:
+        (family, *_, target), *_ = socket.getaddrinfo(*parse(address), flags=socket.AI_NUMERICHOST)
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect(target)
+            return _normalise(probe.getsockname()[0])
+    except (OSError, ConfigError):
+        return ""
 
 
 def multicast_addresses(interface: Interface) -> list[str]:

@@ -16,8 +16,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import socket
-import sys
 from collections.abc import (
     AsyncGenerator,
     AsyncIterator,
@@ -29,12 +27,20 @@ from collections.abc import (
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 
-from zeroconf import DNSQuestionType, ServiceStateChange, Zeroconf
+from zeroconf import (
+    DNSOutgoing,
+    DNSQuestion,
+    DNSQuestionType,
+    ServiceStateChange,
+    Zeroconf,
+    current_time_millis,
+)
 from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join, parse
+from p2pfl.lan.discovery import zeroconf_internals
 from p2pfl.lan.discovery.announcement import (
     SERVICE,
     Announcement,
@@ -45,11 +51,11 @@ from p2pfl.lan.interfaces import (
     Interface,
     announced_addresses,
     best_first,
-    loopback_host,
     multicast_addresses,
     scoped,
     survey,
     usable,
+    within_choice,
 )
 from p2pfl.ports import PeerAnnouncement
 
@@ -57,12 +63,10 @@ log = logging.getLogger(__name__)
 
 POLL_S = 2.0
 QUERY_INTERVAL_S = 60.0
-"""Interval of repeated queries, as a healed partition raises no event.
-
-Known answers are suppressed.
-"""
-QUERY_WAIT_S = 0.25
-"""Long enough for one query: zeroconf sends it after 20-120 ms, and the next a second later."""
+"""Interval of repeated queries, as a healed partition raises no event."""
+_FRESH_MS = 15_000
+"""A query spares only the nodes that were heard so recently. Any other may have moved unheard."""
+_QUERY, _TYPE_PTR, _CLASS_IN = 0, 12, 1
 REQUEST_MS, REQUESTS_PER_POLL, INCOMPLETE_MAX = 500, 4, 64
 ADDRESSES_MAX = 8
 _ANNOUNCE_AGAIN_S = 1.5
@@ -95,6 +99,8 @@ class Mdns:
         self._poll_s = poll_s
         self._max_peers = known
         self._used: tuple[Interface, ...] = ()
+        self._found: tuple[Interface, ...] = ()
+        self._announced: AsyncServiceInfo | None = None
         self._seen: dict[str, PeerAnnouncement] = {}
         # Changed name -> whether it was removed. Coalescing bounds memory if the reader is slow.
         self._changed: dict[str, bool] = {}
@@ -140,7 +146,8 @@ class Mdns:
         Raises:
             NetworkError: there are none.
         """
-        used = usable(survey(self._wanted, needs_all=False))
+        self._found = survey(self._wanted, needs_all=False)
+        used = usable(self._found)
         capable = tuple(interface for interface in used if multicast_addresses(interface))
         if not capable:
             names = ", ".join(str(interface) for interface in used)
@@ -170,14 +177,14 @@ class Mdns:
                 stack.push_async_callback(_say_goodbye, responder)
                 # a cancelled wait would cancel zeroconf's own future, and its sockets never close
                 await asyncio.shield(responder.zeroconf.async_wait_for_start())
+                zeroconf_internals.hear_only(responder.zeroconf, [one.index for one in self._used])
                 await stack.enter_async_context(self._browser(responder))
-                if loopback_host(sources):
-                    _hear_only_loopback(responder.zeroconf)
-                if responder.zeroconf.engine.senders:
+                if zeroconf_internals.can_send(responder.zeroconf):
                     responders.append(responder)
             if not responders:
                 raise failure
-            if (service := self._service()) is not None:
+            self._announced = service = self._service()
+            if service is not None:
                 for responder in responders:
                     repeats = await responder.async_register_service(
                         service, cooperating_responders=True
@@ -242,7 +249,7 @@ class Mdns:
                         changed[name] = False
                 if is_due := polled >= queried + QUERY_INTERVAL_S:
                     queried = polled
-                    await self._query(responders)
+                    _query(zeroconfs)
                 for name in self._seen:
                     # Recheck known peers: an expired address raises no event, and a goodbye may
                     # have been missed while this device was offline.
@@ -250,12 +257,12 @@ class Mdns:
                 if self._interfaces_changed():
                     log.info("the addresses of this device changed, mDNS follows")
                     # Remove our entry so that closing sends no goodbye: the node has only moved.
-                    for registry in (zeroconf.registry for zeroconf in zeroconfs):
-                        registry.async_remove(registry.async_get_service_infos())
+                    for zeroconf in zeroconfs:
+                        zeroconf.generate_unregister_all_services()
                     return
-                if polled >= announce_at:
+                if polled >= announce_at and self._announced is not None:
                     announce_at = math.inf
-                    _announce_again(zeroconfs)
+                    _announce_again(zeroconfs, self._announced)
             for name, is_gone in changed.items():
                 peer = self._on_removed(name) if is_gone else None
                 if not is_gone:
@@ -266,14 +273,7 @@ class Mdns:
                         elif name not in self._seen and len(incomplete) < INCOMPLETE_MAX:
                             incomplete[name] = None
                 if peer is not None:
-                    yield peer
-
-    async def _query(self, responders: Sequence[AsyncZeroconf]) -> None:
-        """Ask once more who is there."""
-        async with AsyncExitStack() as browsers:
-            for responder in responders:
-                await browsers.enter_async_context(self._browser(responder))
-            await asyncio.sleep(QUERY_WAIT_S)
+                    yield _shared_last(peer, self._seen.values())
 
     def _interfaces_changed(self) -> bool:
         try:
@@ -291,15 +291,21 @@ class Mdns:
 
     def _on_record(self, info: AsyncServiceInfo) -> PeerAnnouncement | None:
         """Return the announcement of an instance if it is valid and has changed."""
-        addresses = best_first(info.parsed_scoped_addresses(), self._used)[:ADDRESSES_MAX]
+        addresses = within_choice(info.parsed_scoped_addresses(), self._found)
+        addresses = best_first(addresses, self._used)[:ADDRESSES_MAX]
         port, ours = info.port or 0, self._announcement
         peer = parse_record(info.decoded_properties, [join(address, port) for address in addresses])
         if peer is None or not port:
             return None
-        if ours and peer.node == ours.node:
-            # Our id at an address that is not ours: a copy of our state, on another device.
-            at = _split_address(self._address())[1]
-            own = {join(scoped(a), at) for used in self._used for a in used.addresses}
+        if ours and (listening := self._address()):
+            # Our own socket is nobody else's, though many devices have one address on a USB link.
+            # Our id at any other address is a copy of our state, on another device.
+            host, at = _split_address(listening)
+            served = announced_addresses(self._used, host)
+            ips = [a for used in self._used for a in used.addresses]
+            own = {
+                join(scoped(a), at) for a in ips if peer.node == ours.node or str(a.ip) in served
+            }
             peer = replace(peer, addresses=tuple(a for a in peer.addresses if a not in own))
         if ours and is_keyed(peer.swarm) and peer.swarm == ours.swarm:
             peer = replace(peer, swarm=None)
@@ -318,12 +324,16 @@ def by_family(addresses: Sequence[str]) -> list[list[str]]:
     return [family for family in (ipv4, ipv6) if family]
 
 
-def _hear_only_loopback(zeroconf: Zeroconf) -> None:
-    """Ignore packets from the network, which reach a multicast socket on its wildcard address."""
-    if sys.platform == "linux":
-        for reader in zeroconf.engine.readers:
-            with suppress(OSError):  # before Linux 5.7, only root may do this
-                reader.sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
+def _query(zeroconfs: Sequence[Zeroconf]) -> None:
+    """Ask who is there; each answer brings a node's port and all its addresses."""
+    now = current_time_millis()
+    for zeroconf in zeroconfs:
+        query = DNSOutgoing(_QUERY)
+        query.add_question(DNSQuestion(SERVICE, _TYPE_PTR, _CLASS_IN))
+        for known in zeroconf.cache.get_all_by_details(SERVICE, _TYPE_PTR, _CLASS_IN):
+            if now - known.created < _FRESH_MS:
+                query.add_answer_at_time(known, now)
+        zeroconf.async_send(query)
 
 
 async def _request_record(name: str, zeroconfs: Sequence[Zeroconf]) -> bool:
@@ -364,6 +374,8 @@ def _shared_last(peer: PeerAnnouncement, others: Collection[PeerAnnouncement]) -
 
     Two nodes are on different devices if each has a host's address that the other lacks.
     """
+    if len(peer.addresses) < 2:
+        return peer
     ours = {parse(address)[0] for address in peer.addresses}
     shared: set[str] = set()
     for other in others:
@@ -374,20 +386,17 @@ def _shared_last(peer: PeerAnnouncement, others: Collection[PeerAnnouncement]) -
     return replace(peer, addresses=tuple(order))
 
 
-def _announce_again(zeroconfs: Sequence[Zeroconf]) -> None:
+def _announce_again(zeroconfs: Sequence[Zeroconf], service: AsyncServiceInfo) -> None:
     """Make peers drop this node's earlier address, if they heard it just before the new one.
 
     An announcement flushes only records that are over a second old (RFC 6762, section 10.2).
     """
     for zeroconf in zeroconfs:
-        for service in zeroconf.registry.async_get_service_infos():
-            zeroconf.async_send(zeroconf.generate_service_broadcast(service, None))
+        zeroconf.async_send(zeroconf.generate_service_broadcast(service, None))
 
 
 async def _say_goodbye(responder: AsyncZeroconf) -> None:
-    """Zeroconf delays answers for a second, and one after the goodbye would revive the node."""
-    responder.zeroconf.out_queue.queue.clear()
-    responder.zeroconf.out_delay_queue.queue.clear()
+    zeroconf_internals.drop_delayed_answers(responder.zeroconf)
     await responder.async_unregister_all_services()
 
 
@@ -411,6 +420,4 @@ async def open_responder(interfaces: Sequence[str | int]) -> AsyncIterator[Async
         async with responder:
             yield responder
     finally:
-        # Windows's default loop never finishes closing a socket that has just sent a datagram.
-        for sender in responder.zeroconf.engine.senders:
-            sender.transport.abort()
+        zeroconf_internals.abort_senders(responder.zeroconf)

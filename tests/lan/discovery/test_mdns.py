@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import sys
 from contextlib import aclosing
 from dataclasses import replace
-from ipaddress import IPv6Interface
+from ipaddress import IPv6Interface, ip_interface
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from zeroconf import current_time_millis
+from zeroconf import DNSCache, DNSPointer, current_time_millis
 from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
 
 from p2pfl.errors import ConfigError
 from p2pfl.lan.discovery import mdns as mdns_module
+from p2pfl.lan.discovery import zeroconf_internals
 from p2pfl.lan.discovery.announcement import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.lan.discovery.mdns import Mdns, _shared_last
 from p2pfl.lan.interfaces import Interface, Verdict
@@ -241,3 +245,55 @@ async def test_no_delayed_answer_follows_the_goodbye(monkeypatch):
         answer = {mdns._service().dns_pointer(): set()}
         responder.zeroconf.out_queue.async_add(current_time_millis(), answer)
     assert set(lifetimes[lifetimes.index(0) :]) == {0}
+
+
+def test_addresses_on_an_interface_that_was_not_chosen_and_our_own_are_left_out():
+    def interface(verdict, *addresses):
+        return Interface("any", 2, tuple(map(ip_interface, addresses)), verdict)
+
+    def seen(*hosts):
+        peer = mdns._on_record(replace(ANNOUNCEMENT, node="f" * 32).service(hosts, 4000))
+        return peer and peer.addresses
+
+    mdns = Mdns(ANNOUNCEMENT, lambda: "[::]:4000")
+    mdns._used = (interface(Verdict.USED, "10.7.0.1/24", "192.168.7.2/24"),)
+    mdns._found = (*mdns._used, interface(Verdict.NOT_CHOSEN, "10.8.0.1/24", "fd08::1/64"))
+    assert seen("10.8.0.2", "10.9.0.2") is seen("fd08::2") is None
+    assert seen("10.8.0.2", "10.7.0.2", "192.168.7.2") == ("10.7.0.2:4000",)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the filter is Linux's")
+def test_packets_of_other_interfaces_are_dropped():
+    loopback = socket.if_nametoindex("lo")
+    with socket.socket(type=socket.SOCK_DGRAM) as sock:
+        sock.bind(("127.0.0.1", 0))
+        sock.settimeout(30)
+        zeroconf = SimpleNamespace(engine=SimpleNamespace(readers=[SimpleNamespace(sock=sock)]))
+        zeroconf_internals.hear_only(zeroconf, [loopback + 1, loopback])
+        sock.sendto(b"heard", sock.getsockname())
+        assert sock.recv(16) == b"heard"
+        zeroconf_internals.hear_only(zeroconf, [loopback + 1])
+        sock.sendto(b"dropped", sock.getsockname())
+        sock.settimeout(0.05)
+        with pytest.raises(TimeoutError):
+            sock.recv(16)
+
+
+def test_a_zeroconf_without_its_internals_causes_one_warning_each(caplog):
+    zeroconf_internals._warn_once.cache_clear()
+    for _ in range(2):
+        assert zeroconf_internals.can_send(object())
+        zeroconf_internals.drop_delayed_answers(object())
+        zeroconf_internals.abort_senders(object())
+    assert ["install zeroconf" in text for text in caplog.messages] == [True] * 3
+
+
+def test_a_query_spares_only_the_nodes_that_were_just_heard():
+    now, cache, sent = current_time_millis(), DNSCache(), []
+    fresh, old = (
+        DNSPointer(SERVICE, 12, 1, 4500, f"{name}.{SERVICE}", created)
+        for name, created in (("fresh", now + 600_000), ("old", now - 30_000))
+    )
+    cache.async_add_records([fresh, old])
+    mdns_module._query([SimpleNamespace(cache=cache, async_send=sent.append)])
+    assert [record for record, _ in sent[0].answers] == [fresh]
