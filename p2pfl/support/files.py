@@ -12,6 +12,12 @@ from p2pfl.support.system import retry_while_in_use
 
 FILE_BYTES = 2**26
 """Of a configuration, scenario, topology or table that is read."""
+NO_PERMISSION = "cannot be read: no permission; run as the user who owns it, or change its owner"
+
+
+def no_permission(path: Path | str) -> str:
+    """Say that a file of a node may not be read, which is no sign of damage."""
+    return f"{path} {NO_PERMISSION}"
 
 
 def open_nonblocking(path: Path) -> BinaryIO:

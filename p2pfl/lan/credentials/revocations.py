@@ -30,7 +30,7 @@ from p2pfl.core.wire.messages import Revocation, SignedDigest
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 from p2pfl.support.atomic_write import FileWatch, atomic_write
-from p2pfl.support.files import read_user_text
+from p2pfl.support.files import no_permission, read_user_text
 from p2pfl.support.formats import check_format
 from p2pfl.support.system import make_folder
 
@@ -140,6 +140,8 @@ class RevocationFiles:
         try:
             stored = read(remembered) if remembered.exists() else {}
         except ConfigError as error:
+            if isinstance(error.__context__, PermissionError):
+                raise StateError(no_permission(remembered)) from None
             raise StateError(f"{error}; or delete it: peers send the revocations again") from None
         # ignore revocations signed by an earlier admission key
         self._stored = {

@@ -41,6 +41,7 @@ from p2pfl.lan.storage.checkpoint_file import (
 from p2pfl.lan.storage.protection import has_roster
 from p2pfl.ports import Checkpoint, StoredModel
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write
+from p2pfl.support.files import NO_PERMISSION, no_permission
 from p2pfl.support.system import make_folder
 
 log = logging.getLogger(__name__)
@@ -57,6 +58,8 @@ def list_models(state_dir: Path) -> Listing:
             pass
         except StateError as error:
             damaged[path.stem] = str(error)
+        except PermissionError:
+            damaged[path.stem] = no_permission(path)
         except OSError as error:
             damaged[path.stem] = f"{path} cannot be read: {error.strerror}"
         return None
@@ -76,7 +79,8 @@ def warn_of_damage(listing: Listing) -> None:
 @cache
 def _warn_once(damage: str) -> None:
     """A node and a server list their models again and again."""
-    log.warning("%s; it is left out of the node's models, so put back a copy or delete it", damage)
+    fix = "" if NO_PERMISSION in damage else ", so put back a copy or delete it"
+    log.warning("%s; it is left out of the node's models%s", damage, fix)
 
 
 def choose_model(state_dir: Path, choice: str | None = None) -> CheckpointFile:
@@ -105,8 +109,9 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
     name = (choice or listing.default).lower()
     model = listing.find(name)
     if choice is None and (damage := listing.damaged_result()):
+        fix = "" if NO_PERMISSION in damage else ", so put back a copy, or delete it to do without"
         raise StateError(
-            f"{damage}; it may hold the result, so put back a copy, or delete it to do without; "
+            f"{damage}; it may hold the result{fix}; "
             f"`p2pfl models {state_dir}` lists others for --model"
         )
     if listing.models:

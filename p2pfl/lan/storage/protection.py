@@ -30,7 +30,7 @@ from p2pfl.lan.storage import journal, privacy_mark
 from p2pfl.lan.storage.checkpoint_file import FROZEN
 from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.support.atomic_write import atomic_write, sync_directory
-from p2pfl.support.files import read_bounded
+from p2pfl.support.files import no_permission, read_bounded
 from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
@@ -293,6 +293,14 @@ def has_roster(path: Path) -> bool:
     """
     stored = _read(path)
     return stored is not None and stored.roster is not None
+
+
+def certificate_of(path: Path) -> str | None:
+    """The certificate file of the latest start in a state directory; None if none is known."""
+    with suppress(StateError):
+        if (stored := _read(path)) and stored.access == "certificate" and stored.options:
+            return stored.options[-1]
+    return None
 
 
 def carry_to_amended_study(path: Path) -> None:
@@ -606,6 +614,8 @@ def _read(path: Path) -> Protection | None:
             return Protection.model_validate(fields)
     except FileNotFoundError:
         return None
+    except PermissionError:
+        raise StateError(no_permission(file)) from None
     except (OSError, ValueError, TypeError, LookupError, RecursionError):
         raise StateError(
             f"{file} is damaged; put back a copy of it, or delete it and start with the key, "

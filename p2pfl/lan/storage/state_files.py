@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.identity import is_in_use
 from p2pfl.support.atomic_write import atomic_write
-from p2pfl.support.files import read_bounded
+from p2pfl.support.files import no_permission, read_bounded
 from p2pfl.support.system import make_file
 
 if TYPE_CHECKING:
@@ -109,6 +109,8 @@ def load_plan(directory: Path, text: str) -> DataPlan:
         used = ends = 0
     except StateError:
         raise
+    except PermissionError:
+        raise StateError(no_permission(directory / PLAN)) from None
     except (OSError, ValueError, TypeError, OverflowError, KeyError, RecursionError):
         raise StateError(f"{directory / PLAN} is damaged; delete it to count from zero") from None
     return DataPlan(text, time.time, used, ends, (previous_used, previous_ends))
