@@ -66,6 +66,11 @@ def _load(node: Components) -> Charged | None:
     try:
         data = store.load_quota() if isinstance(store, QuotaStore) else None
         return None if data is None else Charged.model_validate_json(data)
+    except PermissionError:
+        raise StateError(
+            "quota.json in the state directory cannot be read: no permission; run as the user who "
+            "owns it, or change its owner"
+        ) from None
     except (OSError, ValidationError):
         raise StateError(
             "quota.json in the state directory cannot be read, so it is unknown how many steps "
