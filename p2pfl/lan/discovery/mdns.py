@@ -27,7 +27,7 @@ from collections.abc import (
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import replace
 
-from zeroconf import (
+from zeroconf import (  # type: ignore[attr-defined]  # its __all__ lacks the first two
     DNSOutgoing,
     DNSQuestion,
     DNSQuestionType,

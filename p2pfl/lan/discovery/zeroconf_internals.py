@@ -44,9 +44,10 @@ def hear_only(zeroconf: Zeroconf, indexes: Sequence[int]) -> None:
 
 def can_send(zeroconf: Zeroconf) -> bool:
     """Whether any interface has accepted multicast."""
+    has_senders = True
     with _optional("tell whether multicast is refused"):
-        return bool(zeroconf.engine.senders)
-    return True
+        has_senders = bool(zeroconf.engine.senders)
+    return has_senders
 
 
 def drop_delayed_answers(zeroconf: Zeroconf) -> None:
