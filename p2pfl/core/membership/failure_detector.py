@@ -50,6 +50,7 @@ class _PendingProbe:
     deadline: float
     is_direct: bool
     has_nack: bool = False
+    address: str | None = None
 
 
 class FailureDetector:
@@ -130,7 +131,7 @@ class FailureDetector:
         if probe is None or member is None:
             return False
         if probe.is_direct:
-            member.rotate()
+            member.rotate(probe.address)
         if member.status is DEAD or member.last_heard > probe.sent:
             return False
         if now > probe.deadline + self._config.probe_interval_s:
@@ -220,5 +221,6 @@ class FailureDetector:
     def _direct(self, member: Member, now: float) -> ProbeRequest:
         timeout = self._config.probe_timeout_s * (1 + self.health)
         deadline = now + timeout + self._config.probe_interval_s
-        self._probes[member.node] = _PendingProbe(now, deadline, is_direct=True)
+        address = next(iter(member.addresses), None)
+        self._probes[member.node] = _PendingProbe(now, deadline, is_direct=True, address=address)
         return ProbeRequest(member.node, member.addresses, timeout)

@@ -51,6 +51,7 @@ class Member:
         introductions: the members that the next message to it tells of in any case.
         is_gone: its host has refused a direct probe since its last message.
         never_replied: it has failed a probe, and only others say that it is alive.
+        lost: addresses that have stopped answering while another one answers.
     """
 
     node: str
@@ -73,6 +74,7 @@ class Member:
     is_gone: bool = False
     never_replied: bool = False
     introductions: tuple[str, ...] = ()
+    lost: frozenset[str] = frozenset()
     _rumour: tuple[object, Rumour] | None = field(default=None, repr=False, compare=False)
 
     @property
@@ -85,9 +87,14 @@ class Member:
         order = (*addresses, *self.addresses) if best else (*self.addresses, *addresses)
         self.addresses = tuple(dict.fromkeys(order))[:ADDRESSES]
 
-    def rotate(self) -> None:
-        """Move the first address to the end after it has failed."""
-        self.addresses = self.addresses[1:] + self.addresses[:1]
+    def rotate(self, failed: str | None = None) -> None:
+        """Move the first address to the end after it has failed.
+
+        Args:
+            failed: the address of the request. Several that fail there together count as one.
+        """
+        if failed is None or self.addresses[:1] == (failed,):
+            self.addresses = self.addresses[1:] + self.addresses[:1]
 
     def rumour(self) -> Rumour:
         """Return this entry as a rumour, cached until the entry changes."""

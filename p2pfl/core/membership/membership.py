@@ -154,11 +154,15 @@ class Membership:
             self._apply_direct(member, version, own_steps, now)
         return self.changes()
 
-    def on_failure(self, node: str, now: float) -> list[MemberChanged]:
-        """Handle a failed request: switch to the member's next address and probe it."""
+    def on_failure(self, node: str, now: float, address: str | None = None) -> list[MemberChanged]:
+        """Handle a request that failed at `address`: switch to the next one and probe the member.
+
+        Only a failed probe turns to a lost address, since a model may just have been too slow.
+        """
         member = self._known.get(node)
         if member is not None:
-            member.rotate()
+            if member.lost.isdisjoint(member.addresses[1:2]):
+                member.rotate(address)
             if member.status is not DEAD:
                 self._probe_now(node, now)
         return self.changes()
@@ -167,6 +171,12 @@ class Membership:
         """Make the address at which a member has just replied its first."""
         if (member := self._known.get(node)) is not None:
             member.add_addresses((address,), best=True)
+
+    def rank(self, node: str, addresses: tuple[str, ...], lost: frozenset[str]) -> None:
+        """Put a member's measured addresses first, and note those that have stopped answering."""
+        if (member := self._known.get(node)) is not None:
+            member.add_addresses(addresses, best=True)
+            member.lost = lost
 
     def ban(self, node: str, now: float) -> list[MemberChanged]:
         """Remove a member and ignore all further messages from it and rumours about it."""

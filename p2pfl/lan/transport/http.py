@@ -526,7 +526,7 @@ class _Handlers:
         try:
             async with asyncio.timeout(_FORWARD_S):
                 reply = await self._transport.relay_request(
-                    relay.address, relay.packet, _reject_payload
+                    relay.address, relay.packet, reject_payload
                 )
             if isinstance(reply.body, Ack) and reply.sender == relay.packet.recipient:
                 return reply
@@ -554,7 +554,7 @@ def _resume_reading(request: web.Request) -> None:
         request.transport.resume_reading()
 
 
-def _reject_payload(nbytes: int) -> Bytes:
+def reject_payload(nbytes: int) -> Bytes:
     """Reject a payload in the reply to a probe before allocating memory for it."""
     raise WireError(f"reply to a probe has {nbytes} bytes of weights, expected none")
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from dataclasses import dataclass, field
 
@@ -227,6 +228,18 @@ class Peering:
         live = sorted(replied.keys() & self.members.verified(), key=lambda n: (n not in given, n))
         addresses = [given.get(node, replied[node]) for node in live[:_MAX_SEEDS]]
         return [*addresses, *self._static]
+
+    def suggested_addresses(self) -> dict[str, list[str]]:
+        """Return where discovery and the user place each live member, without shared addresses."""
+        claims = Counter(address for known in self._discovered.values() for address in known)
+        found = {
+            node: [address for address in self._discovered.get(node, ()) if claims[address] == 1]
+            for node in self.peers.alive_first_hand()
+        }
+        for address, node in self._static.items():
+            if node in found:
+                found[node].append(address)
+        return found
 
     def search(self) -> None:
         """Contact missing peers whose backoff has expired. Call this periodically."""
