@@ -397,7 +397,7 @@ class Rpc:
         timeout = self.timeout_s(peer, body) if timeout is None else timeout
         result = await self.send(addresses[0], packet, timeout, room, begin, expected=peer)
         if result.packet is None or result.failure is Outcome.REFUSED:
-            self.recorder.members(self.members.on_failure(peer, self.clock()))
+            self.recorder.members(self.members.on_failure(peer, self.clock(), addresses[0]))
         return result
 
     async def send(
@@ -515,6 +515,10 @@ class Rpc:
             return RpcResult(reply, Outcome.REFUSED, seconds)
         if self.incompatible.refuse_outdated(reply):
             return RpcResult(reply, Outcome.REFUSED, seconds)
+        if refusal is Reason.DENIED and not was_relayed:
+            self.trust.on_denial(reply)
+        elif refusal is None and not was_relayed:
+            self.trust.denied_by.pop(reply.sender, None)
         if refusal is Reason.UNREACHABLE:
             # the relay reports that the target did not reply
             return RpcResult(reply, Outcome.UNREACHABLE, seconds)

@@ -29,12 +29,19 @@ from p2pfl.core.trust import (
     statement_bytes,
 )
 from p2pfl.core.wire.messages import Packet, Reason, Revocation, SignedDigest
+from p2pfl.node.peers.incompatible import named
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor, RevocationList, Signer
 
 log = logging.getLogger(__name__)
 
+REVOKED = (
+    "this node is revoked by the swarm's admission key, so members refuse it; to take part again, "
+    "stop it, delete identity.json in its state directory, and have its new id admitted "
+    "(`p2pfl id`, `p2pfl cert issue`)"
+)
+_DENIALS_SHOWN = 3
 _TRACKED_SIGNERS = 256
 _VERIFIED_PER_MESSAGE = 4
 """Signed digests verified per packet; each takes about 0.1 ms."""
@@ -61,6 +68,7 @@ class Trust:
         on_proof: called with the proof when a verified member is banned.
         equivocations: the digests that other nodes signed.
         denied: excluded nodes by id; entries without a proof are from the local deny list.
+        denied_by: a warning for each of the first few members that exclude this node, by id.
     """
 
     me: str
@@ -79,6 +87,7 @@ class Trust:
         default_factory=lambda: EquivocationDetector(_TRACKED_SIGNERS)
     )
     denied: dict[str, Revocation] = field(default_factory=dict)
+    denied_by: dict[str, str] = field(default_factory=dict)
     _wait_until: float = math.inf
     _proofs_to_forward: deque[EquivocationProof] = field(
         default_factory=lambda: deque(maxlen=_PROOF_FORWARDS * _PROOFS_QUEUED)
@@ -101,6 +110,15 @@ class Trust:
         """Seconds until models may be transferred; a strict swarm waits for revocations first."""
         is_strict = self.signer is not None and self.signer.is_strict
         return max(self._wait_until - self.clock(), 0.0) if is_strict else 0.0
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether this node has seen its own revocation."""
+        return self.me in self.denied and bool(self.denied[self.me].proof)
+
+    def warnings(self) -> list[str]:
+        """Say that this node is excluded, if it is."""
+        return [REVOKED] if self.is_revoked else list(self.denied_by.values())
 
     # --- gossip ----------------------------------------------------------------------------------
 
@@ -136,6 +154,18 @@ class Trust:
             self._on_pair(self.signer, packet.digests[0], packet.digests[1])
         if not all(map(self._on_revocation, packet.revocations)):
             self.record_fault(packet.sender, Reason.PROOF)
+
+    def on_denial(self, reply: Packet) -> None:
+        """Warn once of a member that excludes this node; its refusal may hold the revocation."""
+        for revocation in [one for one in reply.revocations if one.node == self.me][:1]:
+            self._on_revocation(revocation)
+        is_told = self.is_revoked or reply.sender in self.denied_by
+        if not is_told and len(self.denied_by) < _DENIALS_SHOWN:
+            text = self.denied_by[reply.sender] = (
+                f"{named(reply.name, reply.address)} refuses this node, which is revoked or on "
+                "its deny list; ask whoever runs that member"
+            )
+            log.warning("%s", text)
 
     def check(self, signed: SignedDigest) -> bool:
         """Record a signed digest and ban an equivocating signer; False if the signature is bad."""
@@ -219,7 +249,8 @@ class Trust:
         return True
 
     def _report(self, peer: str, why: str, kind: str = "suspended") -> None:
-        log.warning("peer %s is %s: %s", peer[:8], kind, why)
+        is_own = peer == self.me and self.is_revoked
+        log.warning("%s", REVOKED if is_own else f"peer {peer[:8]} is {kind}: {why}")
         self.recorder.notice(kind, why, peer)
 
 
