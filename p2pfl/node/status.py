@@ -192,6 +192,7 @@ def describe(node: Components) -> dict[str, Any]:
         "memory_estimate_bytes": node.memory_estimate_bytes,
         "faults": dict(counters.faults),
         "warnings": [
+            *node.trust.warnings(),
             *node.incompatible.warnings(),
             *node.responder.fault_models.warnings,
             *node.rpc.settings.warnings(node.peers.present()),
