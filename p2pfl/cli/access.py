@@ -68,10 +68,17 @@ def observer(
 
 
 def saved_credentials(state_dir: Path) -> Credentials | None:
-    """Return credentials from the swarm's key that a node has saved; None if it has none."""
+    """Return credentials from the key or certificate of a node's last start; None if it had none.
+
+    Raises:
+        ConfigError, StateError: its certificate or private key cannot be used any more.
+    """
     from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
+    from p2pfl.lan.storage.protection import certificate_of
 
+    if (cert := certificate_of(state_dir)) is not None:
+        return observer(key=None, key_file=None, cert=cert, state_dir=str(state_dir))
     try:
         key = Invitation.parse(str(state_dir / INVITATION_FILE)).key
     except ConfigError:

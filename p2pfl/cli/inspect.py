@@ -150,6 +150,7 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
     sites, and, with a key, the clocks that certificates depend on. Exit code 1 if anything is
     wrong.
     """
+    from p2pfl.cli.resolve import own_certificate
     from p2pfl.core.wire import wire
     from p2pfl.lan import addresses
     from p2pfl.lan.credentials.certificates import Credentials
@@ -164,6 +165,8 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
         options["peers"] += invitation.addresses
         if credentials is None and invitation.key is not None:
             credentials = Credentials.observer(invitation.key)
+    elif credentials is None and not (options["peers"] or options["port"]):
+        credentials = own_certificate(options["swarm"])
     options["peers"] = [addresses.join(*addresses.parse(peer)) for peer in options["peers"]]
     layout = None if task is None else layout_of(task, options["swarm"])
     version = str(wire.VERSION)

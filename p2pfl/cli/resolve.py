@@ -16,6 +16,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,7 +25,7 @@ from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import join, numeric_host, parse
 from p2pfl.lan.discovery.announcement import is_keyed, keyed_name
 from p2pfl.lan.discovery.mdns import browse
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, LOCK, default_path, is_in_use
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, LOCK, default_path, is_in_use, swarm_of
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.support import shell
 from p2pfl.support.text import nfc
@@ -121,7 +122,9 @@ def is_running(state_dir: Path) -> bool:
         return False
 
 
-def credentials_for(which: str | None, **keys: str | None) -> Credentials | None:
+def credentials_for(
+    which: str | None, swarm: str | None = None, **keys: str | None
+) -> Credentials | None:
     """The credentials of the options; without any, the key that the named node has saved.
 
     Raises:
@@ -129,9 +132,19 @@ def credentials_for(which: str | None, **keys: str | None) -> Credentials | None
     """
     if which is None or any(value is not None for value in keys.values()):
         return observer(**keys)
-    with suppress(ConfigError):  # it is then asked without a key, and says what it needs
-        if (state_dir := state_dir_of(which, must_run=True)) is not None:
-            return saved_credentials(state_dir)
+    try:
+        state_dir = state_dir_of(which, swarm, must_run=True)
+    except ConfigError:
+        return None  # `find_running` says what is wrong with the name
+    return None if state_dir is None else saved_credentials(state_dir)
+
+
+def own_certificate(swarm: str | None) -> Credentials | None:
+    """The credentials of the only node that runs on this device, if its swarm is strict."""
+    with suppress(ConfigError, StateError):
+        running = [d for d in own_state_dirs() if is_running(d) and swarm in (None, swarm_of(d))]
+        if len(running) == 1 and (found := saved_credentials(running[0])) and found.is_strict:
+            return found
     return None
 
 
@@ -245,7 +258,7 @@ async def discover(
     wanted = swarm if credentials is None else keyed_name(credentials.tag)
     matches = [one for one in named if (one.swarm == wanted if wanted else not is_keyed(one.swarm))]
     if matches:
-        return matches
+        return await _with_own_addresses(matches, credentials)
     swarms = sorted({one.swarm or "?" for one in named})
     others = ", ".join(one if is_keyed(one) else f"'{one}'" for one in swarms)
     if wanted is None:
@@ -258,3 +271,19 @@ async def discover(
         why += "; `p2pfl key show` tells whether two devices have the same key; in a strict swarm "
         why += "give the --cert of that swarm"
     raise NetworkError(why)
+
+
+async def _with_own_addresses(
+    nodes: Sequence[PeerAnnouncement], credentials: Credentials | None
+) -> list[PeerAnnouncement]:
+    """Of a node's several addresses, keep those at which it answers, or else no other node does."""
+    from p2pfl.lan.transport.status_request import request_statuses
+
+    asked = [address for one in nodes if len(one.addresses) > 1 for address in one.addresses]
+    replies = await request_statuses(asked, credentials) if asked else []
+    ids = {reply.address: reply.text("node") for reply in replies}
+
+    def of(one: PeerAnnouncement, node: str | None) -> tuple[str, ...]:
+        return tuple(address for address in one.addresses if ids.get(address) == node)
+
+    return [replace(n, addresses=of(n, n.node) or of(n, None) or n.addresses) for n in nodes]

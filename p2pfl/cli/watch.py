@@ -81,7 +81,7 @@ def watch(
     is not a terminal, one line is printed every few seconds. Keys: q quits, ? shows help. Nodes of
     a swarm with a key reply only if you give the key.
     """
-    credentials = credentials_for(next(iter(nodes), None), **keys)
+    credentials = credentials_for(next(iter(nodes), None), swarm, **keys)
     candidates = [
         address
         for which in nodes

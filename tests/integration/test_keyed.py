@@ -19,12 +19,15 @@ from urllib.request import urlopen
 import pytest
 from click.testing import CliRunner
 
+from p2pfl import start_node
 from p2pfl.cli import cli
+from p2pfl.core.events import Started
 from p2pfl.lan.credentials.certificates import Credentials, issue
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.lan.discovery.diagnostics import peer_findings
-from p2pfl.lan.storage.identity import node_key
+from p2pfl.lan.storage.identity import JOURNAL, node_key
+from p2pfl.lan.storage.journal import last_address
 from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.ports import PeerAnnouncement
 from tests.integration.nodes import (
@@ -35,7 +38,7 @@ from tests.integration.nodes import (
     mixed,
     p2pfl,
 )
-from tests.lan.transport.test_http import FakeService, serving
+from tests.lan.transport.test_http import FakeService, come_true, serving
 
 _PROBES = ("--set", "membership.probe_interval_s=0.5", "--set", "membership.probe_timeout_s=0.3")
 
@@ -260,8 +263,54 @@ async def test_a_strict_swarm_accepts_admitted_nodes_and_drops_revoked_ones(
     now = await anna.until(lambda now: now["cycles"] > before + 20 and alive(now))
     assert alive(now) == {ids["boris"]}
 
+    await carla.until(lambda now: "this node is revoked" in "".join(now["warnings"]))
+    assert carla.errors.count("this node is revoked") == 1
+    own_state = ("--state-dir", str(carla.state_dir), "--port", carla.address.rpartition(":")[2])
+    doctor = await p2pfl("doctor", "--interface", "lo", "--seconds", "0.5", *own_state)
+    assert (doctor.code, "this node is revoked" in doctor.out) == (1, True)
+
     # he remembers, though nobody is there who could tell him again
     for node in (boris, anna, carla):
         assert await node.stop() == 0
     boris.start()
     assert (await boris.until(lambda now: now["cycles"] > 0))["denied"] == [ids["carla"]]
+
+
+# --- keys that change, as in docs/keys.md ---------------------------------------------------------
+
+
+async def test_a_running_node_takes_a_renewed_certificate(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl.build.assembly._RENEWAL_S", 0.05)
+    admitted(tmp_path, "attic", ["anna"])
+    state, cert = tmp_path / "anna", tmp_path / "anna.crt"
+    options = {"cert": cert, "state_dir": state, "bind": "127.0.0.1", "mdns": False}
+    async with start_node("attic", task="digits-numpy", **options) as running:
+        credentials = running.node.transport.credentials
+        until = credentials.chain.owner.until
+        request = run_json("id", "--swarm", "attic", "--state-dir", state)["request"]
+        secret = ("--key-file", tmp_path / "kitchen" / "admission.key")
+        run_json("cert", "issue", request, *secret, "--out", cert, "--days", 90)
+        await come_true(lambda: credentials.chain.owner.until > until)
+        await come_true(lambda: last_address(state / JOURNAL))
+        status = await p2pfl("status", str(state), "--json")
+        assert json.loads(status.out)["node"] == running.node.id
+
+
+async def test_a_leaked_key_is_replaced_and_the_model_stays(nodes, key, tmp_path):
+    leaked = Credentials.observer(key[0])
+    pair = [nodes.start(name, "--key-file", key[1], observer=leaked) for name in ("anna", "boris")]
+    for node in pair:
+        await node.until(lambda now: mixed(now) >= 3)
+    for node in pair:
+        assert await node.stop() == 0
+    ages = [node.last["age"] for node in pair]
+    run_json("key", "new", "--out", new := tmp_path / "new.key")
+    for node in pair:
+        node.tls = Credentials.observer(SwarmKey.load(new)).client_context()
+        node.start("--key-file", str(new), "--change-protection")
+    for node in pair:
+        await node.until(lambda now: mixed(now) >= 3)
+        assert (await request_statuses([node.address], leaked, 30))[0].outcome == "foreign"
+    for node, age in zip(pair, ages, strict=True):
+        assert await node.stop() == 0
+        assert node.events(Started)[-1].age >= age > 0

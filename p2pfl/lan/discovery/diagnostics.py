@@ -37,6 +37,7 @@ from p2pfl.lan.interfaces import Interface, Verdict, multicast_addresses, scoped
 from p2pfl.lan.transport import status_request
 from p2pfl.lan.transport.status_request import OUTCOME_TEXTS, StatusReply, request_statuses
 from p2pfl.node.member_status import OUTBOUND_ONLY
+from p2pfl.node.peers.trust import REVOKED
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.support import shell
 from p2pfl.support.text import printable
@@ -56,6 +57,8 @@ used | ok | interface | {it} is used
 skipped | info | interface | {it} is skipped: {it.verdict}
 optional | info | interface | {it} is skipped: {it.verdict}
     → --interface {quoted} uses it
+direct cable | info | interface | {it} is skipped: {it.verdict}
+    → if it is a direct cable, give --interface {quoted} here, and name the other end there
 unknown | wrong | interfaces | {why}
     → choose one of the known interfaces
 unusable | wrong | interface | {why}
@@ -87,6 +90,8 @@ copied | wrong | identity | the state of this device's node was copied to anothe
     from a backup
     → stop it (of two copies, one), delete identity.json in its state directory, and start it
     again: it keeps its model
+excluded | wrong | identity | {why}
+    → {fix}
 time | info | clock | this device's clock says {now}
     → a day off keeps nodes of a strict swarm apart
 wsl nat | info | network | this is WSL 2 behind its own NAT: the LAN neither finds nor reaches a
@@ -129,6 +134,8 @@ other model | wrong | peer | {who}: {why}
     → give both nodes the same TASK, its model must be equal
 answers | ok | {topic} | {who} answers at {where}
 
+denied | wrong | {topic} | {why}
+    → ask whoever runs the swarm; a revoked device needs a new id and a new certificate
 clock | wrong | {topic} | {why}
     → set the clocks of both devices ({system.set_clock}); in a strict swarm the certificate
     may also have expired: `p2pfl id` there, then `p2pfl cert issue`
@@ -260,10 +267,12 @@ async def diagnose(
     local: list[PeerAnnouncement] = []
     others: list[PeerAnnouncement] = []
     for peer in listening.result():
-        # a copy of its state on another device is announced under the same name
         here = tuple(address for address in peer.addresses if parse(address)[0] in local_ips)
-        is_local = bool(here) and swarm in (None, peer.swarm)
-        (local if is_local else others).append(replace(peer, addresses=here) if is_local else peer)
+        is_local = swarm in (None, peer.swarm) and await _runs_here(peer, here, credentials)
+        elsewhere = tuple(address for address in peer.addresses if address not in here)
+        (local if is_local else others).append(
+            replace(peer, addresses=here if is_local else elsewhere or here)
+        )
     if port is not None:
         ips = hosts or [scoped(a) for interface in used for a in interface.addresses]
         local = [PeerAnnouncement(tuple(join(ip, port) for ip in ips))]
@@ -292,9 +301,22 @@ async def diagnose(
 # --- this device --------------------------------------------------------------------------------
 
 
+async def _runs_here(
+    peer: PeerAnnouncement, here: Sequence[str], credentials: Credentials | None
+) -> bool:
+    """Whether a node is of this device, given those of its addresses that this device has.
+
+    If it has others too, it may be a device with the same address on a USB link, or our node with a
+    copy of its state elsewhere. Only its own answer tells.
+    """
+    if len(here) in (0, len(peer.addresses)):
+        return bool(here)
+    return any(one.text("node") == peer.node for one in await request_statuses(here, credentials))
+
+
 def interface_findings(found: Sequence[Interface]) -> list[Finding]:
     """Report which interfaces are used, and why the others are skipped."""
-    checks = {Verdict.USED: "used"}
+    checks = {Verdict.USED: "used", Verdict.LINK_LOCAL: "direct cable"}
     checks |= dict.fromkeys((Verdict.LOOPBACK, Verdict.VIRTUAL, Verdict.TUNNEL), "optional")
     findings = [
         _finding(checks.get(one.verdict, "skipped"), it=one, quoted=shell.quote(one.name))
@@ -398,6 +420,9 @@ def own_findings(ours: StatusReply, theirs: Iterable[StatusReply]) -> list[Findi
     node has never responded to an exchange.
     """
     findings = [_finding("copied")] * ("copied" in _status_table(ours, "faults"))
+    if isinstance(warnings := ours.status.get("warnings"), list) and REVOKED in warnings:
+        why, _, fix = REVOKED.partition("; ")
+        return [*findings, _finding("excluded", why=why, fix=fix)]
     uptime_s = ours.status.get("uptime_s")
     is_settled = isinstance(uptime_s, int | float) and uptime_s >= SETTLED_S
     if is_settled and not _status_table(ours, "exchanges", "responder"):

@@ -105,7 +105,7 @@ async def peer_checks(
         if reply.outcome == "node":
             who = f"'{reply.text('name')}' (node {str(reply.text('node'))[:8]})"
             checks.append(("answers", {"topic": "peer", "who": who, "where": reply.address}))
-        elif has_joined:
+        elif has_joined and reply.outcome != "denied":
             checks.append(("spare", facts))
         else:
             checks.append(

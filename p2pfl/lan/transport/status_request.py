@@ -15,7 +15,7 @@ import aiohttp
 
 from p2pfl.errors import PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
 from p2pfl.lan.transport.forward_proxy import TUNNEL_S, ProxyConnector, ProxyError, configured_proxy
-from p2pfl.lan.transport.outgoing import connection_error
+from p2pfl.lan.transport.outgoing import IS_BANNED, connection_error
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 Outcome: TypeAlias = Literal[
     "node",
+    "denied",
     "clock",
     "keyed",
     "foreign",
@@ -38,6 +39,7 @@ STATUS_BYTES = 1 << 20
 
 OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "node": "answers as another node",
+    "denied": "refuses this device, which is revoked or denied",
     "clock": "has a certificate that is not valid by this device's clock",
     "keyed": "requires its swarm's key",
     "foreign": "answers, but not with this swarm's key",
@@ -147,6 +149,8 @@ async def _request_status(client: aiohttp.ClientSession, scheme: str, address: s
         )
     if isinstance(status, dict) and isinstance(status.get("node"), str):
         return StatusReply(address, "node", status)
+    if response.status == 403 and IS_BANNED.encode() in body:
+        return StatusReply(address, "denied")
     text = body[:_DETAIL_BYTES].decode(errors="replace")
     detail = "" if response.status == 200 else printable(f"{response.status} {text}".strip())
     return StatusReply(address, "keyed" if _DECLINED in body else "stranger", detail=detail)

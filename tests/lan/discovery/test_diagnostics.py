@@ -13,8 +13,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from p2pfl.cli.resolve import _with_own_addresses
 from p2pfl.lan.discovery.diagnostics import (
     Finding,
+    _runs_here,
     diagnose,
     exit_code,
     family_finding,
@@ -280,3 +282,26 @@ async def test_a_peer_that_does_not_fit_is_reported_with_the_fix(
     assert finding.verdict == verdict
     assert text in finding.text
     assert fix in finding.fix
+
+
+def test_a_direct_cable_gets_the_advice_to_name_its_interface():
+    findings = interface_findings([interface("eth0", Verdict.LINK_LOCAL, "169.254.3.4/16")])
+    assert ["--interface eth0" in finding.fix for finding in findings] == [True, True]
+
+
+async def test_an_address_that_two_devices_have_stands_only_for_the_node_that_answers():
+    async with answering(is_node) as shared:
+        other = f"127.0.0.1:{closed_port()}"
+        ours, theirs = peer(shared, other), peer(shared, other, node="f" * 32)
+        assert await _runs_here(ours, [shared], None)
+        assert not await _runs_here(theirs, [shared], None)
+        found = await _with_own_addresses([ours, theirs], None)
+    assert [one.addresses for one in found] == [(shared,), (other,)]
+
+
+async def test_names_are_resolved_by_the_system_whatever_aiohttp_prefers(monkeypatch):
+    monkeypatch.setattr("aiohttp.connector.DefaultResolver", None)
+    async with answering(is_node) as address:
+        named = address.replace("127.0.0.1", "localhost")
+        (reply,) = await status_request.request_statuses([named], seconds=30)
+    assert reply.outcome == "node"
