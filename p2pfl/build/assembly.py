@@ -33,7 +33,6 @@ from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising, host_names
 from p2pfl.lan.interfaces import loopback_host, present
-from p2pfl.lan.link_choice import LinkChoice
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
@@ -330,8 +329,12 @@ def _open_scalars(
 
 def _network_services(node: Node, config: DeviceConfig, network: _Network) -> dict[str, Job]:
     """List the jobs that keep the node reachable."""
-    services: dict[str, Job] = {"links": LinkChoice(node, partial(present, config.interfaces)).run}
+    services: dict[str, Job] = {}
     transport = network.transport
+    if not loopback_host([config.bind] if config.bind else config.interfaces):
+        from p2pfl.lan.link_choice import LinkChoice
+
+        services["links"] = LinkChoice(node, partial(present, config.interfaces)).run
     if config.advertise is not None:
         services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
     if network.credentials is not None:

@@ -306,7 +306,9 @@ class Mdns:
             own = {
                 join(scoped(a), at) for a in ips if peer.node == ours.node or str(a.ip) in served
             }
-            peer = replace(peer, addresses=tuple(a for a in peer.addresses if a not in own))
+            others = tuple(address for address in peer.addresses if address not in own)
+            if others or peer.node == ours.node:
+                peer = replace(peer, addresses=others)
         if ours and is_keyed(peer.swarm) and peer.swarm == ours.swarm:
             peer = replace(peer, swarm=None)
         if not peer.addresses or self._seen.get(info.name) == peer:

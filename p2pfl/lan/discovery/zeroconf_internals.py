@@ -44,10 +44,10 @@ def hear_only(zeroconf: Zeroconf, indexes: Sequence[int]) -> None:
 
 def can_send(zeroconf: Zeroconf) -> bool:
     """Whether any interface has accepted multicast."""
-    has_senders = True
+    is_refused = False
     with _optional("tell whether multicast is refused"):
-        has_senders = bool(zeroconf.engine.senders)
-    return has_senders
+        is_refused = not zeroconf.engine.senders
+    return not is_refused
 
 
 def drop_delayed_answers(zeroconf: Zeroconf) -> None:
