@@ -30,8 +30,8 @@ log = logging.getLogger(__name__)
 
 _PADDING, _PADDING_BYTES = "padding", 12_000
 """An extension that nobody reads; it fits the smallest `limits.header_bytes`."""
-_ROUNDS, _TRAIN_S, _TIMEOUT_S = 7, 0.5, 2.0
-_AT_ONCE, _SLOW_S = 4, 0.04
+_ROUNDS, _TRAIN_S, _TIMEOUT_S = 7, 1.0, 2.0
+_AT_ONCE, _QUEUE_S = 6, 0.4
 """Several probes at once stand out from the delays of a busy processor, but jam a slow link."""
 _MARGIN, _LOAD_MAX = 1.5, 10.0
 """By these factors a link must be better, and models may slow down the one in use."""
@@ -177,7 +177,7 @@ class LinkChoice:
             probe = replace(probe, extensions={**probe.extensions, _PADDING: padding})
         times: list[float] = []
         while len(times) < _ROUNDS and sum(times) < _TRAIN_S:
-            count = _AT_ONCE if times and times[-1] < _SLOW_S else 1
+            count = max(int(_QUEUE_S / max(min(times), _QUEUE_S / _AT_ONCE)), 1) if times else 1
             trips = [self._round_trip_s(address, probe) for _ in range(count)]
             times.append(max(await asyncio.gather(*trips)) / count)
             if len(times) > 2 and min(times) > _LOAD_MAX * to_beat_s:
