@@ -112,7 +112,7 @@ class LinkChoice:
             return
         links.measured_at = links.retried_at = now
         if in_use != links.in_use:
-            links.in_use, links.won_s = in_use, math.inf
+            links.in_use, links.won_s, links.pause_s = in_use, math.inf, _RETRY_S
         if offered not in ([], [in_use]):
             await self._choose(peer, links, offered)
             await asyncio.sleep(_TURN_S * len(self.node.members.live()))
