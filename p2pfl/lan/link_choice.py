@@ -180,7 +180,7 @@ class LinkChoice:
             count = max(int(_QUEUE_S / max(min(times), _QUEUE_S / _AT_ONCE)), 1) if times else 1
             trips = [self._round_trip_s(address, probe) for _ in range(count)]
             times.append(max(await asyncio.gather(*trips)) / count)
-            if len(times) > 2 and min(times) > _LOAD_MAX * to_beat_s:
+            if len(times) > 1 and min(times) > _AT_ONCE * to_beat_s:  # no wider round could win
                 break
         # A shaper lets the first ones pass as a burst, and busy processors delay some others.
         later = sorted(times[len(times) // 2 :])
