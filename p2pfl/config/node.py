@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import (
+    BaseModel,
     Field,
+    SerializationInfo,
+    model_serializer,
     model_validator,
 )
 
+from p2pfl.config.auto import AUTO
 from p2pfl.config.base import Frozen, Name, Positive, spelt
 from p2pfl.config.sections import (
     GossipConfig,
@@ -22,6 +27,21 @@ from p2pfl.config.sections import (
     ThrottleConfig,
     TrainConfig,
 )
+
+PRESETS: Mapping[str, Mapping[tuple[str, str], Any]] = {
+    "default": {},
+    # Lian et al., ICML 2018, arXiv:1710.06952: each plain step is followed by one pairwise average.
+    "ad-psgd": {
+        ("train", "momentum"): 0,
+        ("train", "steps_max"): 1,
+        ("train", "cycle_min_s"): 0,
+        ("gossip", "staleness_rule"): "plain",
+        ("gossip", "exchanges_per_cycle"): 1,
+        ("gossip", "codec"): "float32",
+        ("limits", "requests_per_peer_per_s"): 10_000,  # each step makes a request
+    },
+}
+"""The values that each `preset` gives to the keys that are left out, by table and key."""
 
 
 class NodeConfig(Frozen):
@@ -79,6 +99,11 @@ class NodeConfig(Frozen):
         description="seal models with the other sites, so that all have the same result; "
         "training loops do only with swarm.epochs, swarm.steps, wait_for= or members=",
     )
+    preset: Literal["default", "ad-psgd"] = Field(
+        "default",
+        description="ad-psgd sets the keys that you leave out to the textbook baseline: one plain "
+        "step, then one average with a random neighbour",
+    )
     train: TrainConfig = TrainConfig()
     gossip: GossipConfig = GossipConfig()
     robust: RobustConfig = RobustConfig()
@@ -89,11 +114,43 @@ class NodeConfig(Frozen):
     throttle: ThrottleConfig = ThrottleConfig()
     privacy: PrivacyConfig = PrivacyConfig()
     stop: StopConfig = StopConfig()
+    _from_preset: frozenset[tuple[str, str]] = frozenset()
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def _with_preset(cls, values: Any, validate: Callable[[Any], Self]) -> Self:
+        if not (isinstance(values, Mapping) and (preset := PRESETS.get(str(values.get("preset"))))):
+            return validate(values)
+        values, filled = dict(values), set()
+        for (table, key), value in preset.items():
+            given = values.get(table, {})
+            given = given.model_dump(exclude_unset=True) if isinstance(given, BaseModel) else given
+            if isinstance(given, Mapping) and key not in given:
+                values[table] = {**given, key: value}
+                filled.add((table, key))
+        config = validate(values)
+        config._from_preset = frozenset(filled)
+        return config
+
+    @model_serializer(mode="wrap")
+    def _as_given(self, dump: Callable[[Self], Any], info: SerializationInfo) -> Any:
+        """The preset's keys count as unset, so that they do not outlast a change of the preset."""
+        values = dump(self)
+        preset = PRESETS[values.get("preset", "default")] if info.exclude_unset else {}
+        for (table, key), value in preset.items():
+            keys = values.get(table, {})
+            if (table, key) in self._from_preset and keys.get(key) == value:
+                del keys[key]
+            elif key in getattr(getattr(self, table), "AUTO_KEYS", ()):
+                keys.setdefault(key, AUTO)
+        return values
 
     @model_validator(mode="after")
     def _fits_together(self) -> NodeConfig:
         if self.fault_model == "crash" and self.robust != RobustConfig():
             raise ValueError('[robust] does nothing without fault_model = "byzantine"')
+        if self.fault_model == "byzantine" and self.preset != "default":
+            raise ValueError(f'{self.preset} trusts all; remove it, or fault_model = "byzantine"')
         has_momentum = self.is_momentum_set and self.train.momentum > 0
         if self.fault_model == "byzantine" and has_momentum:
             raise ValueError(

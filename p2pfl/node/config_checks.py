@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from p2pfl.compat.notice import deprecated
 from p2pfl.config import GossipConfig, NodeConfig
+from p2pfl.config.node import PRESETS
 from p2pfl.core import aggregation
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
 from p2pfl.core.exchange import staleness_rules, weighting
@@ -93,6 +94,9 @@ def overruled(config: NodeConfig) -> Iterator[str]:
         )
     if gossip.mixing_weight > 0.5:  # see `MixingBudget.request_weight`
         yield f"gossip.mixing_weight is {gossip.mixing_weight:g}, but no exchange gets over 0.5"
+    for (table, key), value in PRESETS[config.preset].items():
+        if (given := getattr(config, table).model_dump()[key]) != value:
+            yield f"{table}.{key} is {given}, where the preset {config.preset} has {value}"
     yield from idle_warnings(config, _idle_keys(config))
 
 
@@ -116,6 +120,8 @@ def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]
     why = "in a run by epochs, whose members add updates instead of mixing models"
     keys = ["train.momentum train.drift_correction train.share_schedule"]
     keys += [f"gossip.{key}" for key in GossipConfig.model_fields if key != "last_mix_s"]
+    if config.preset != "default":
+        yield f"the preset does not give {config.preset} {why}"
     if is_loop:
         keys.append("train.cycle_target_s train.steps_max")
     if config.train.weighting == "linear" and not config.train.is_auto("weighting"):
