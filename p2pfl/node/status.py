@@ -130,7 +130,7 @@ def gossiped_fields(node: Components) -> dict[str, Value]:
 def describe(node: Components) -> dict[str, Any]:
     """Return a node's full status as JSON-compatible data."""
     now, state, counters = node.clock(), node.state, node.recorder.counters
-    measured, shared = node.progress.evaluation, node.status
+    measured, own, shared = node.progress.evaluation, node.progress.own_score, node.status
     of_score = node.keeper.public_warnings() if node.keeper else {}
     result = node.result()
     weighted, shares = weighting.describe(node)
@@ -153,6 +153,8 @@ def describe(node: Components) -> dict[str, Any]:
         "since_cycle_s": round(now - node.progress.last_cycle_at, 3),
         "metrics": dict(measured.metrics) if measured else {},
         "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
+        "own_metrics": dict(own.metrics) if own else {},
+        "own_test_loss": own.loss if own and math.isfinite(own.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
         "rows": node.learner.samples if node.config.tells_samples else None,

@@ -23,7 +23,7 @@ from p2pfl.core.topology import Rule
 from p2pfl.core.topology_analysis import Shape, adjacency
 from p2pfl.scenario.checks import figures, nodewise, passed, score_curves
 from p2pfl.scenario.output.tables import series
-from p2pfl.scenario.output.wording import baseline_curves, figure_text
+from p2pfl.scenario.output.wording import baseline_curves, figure_text, scored_models, topology_name
 from p2pfl.scenario.output.wording import title as figure_title
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.units import count_text
@@ -99,10 +99,10 @@ def plot_run(trace: Trace, path: Path | None) -> Figure:
         axes.spines[["top", "right"]].set_visible(False)
     _label(trace, upper[0])
     verdict = "passed" if passed(trace) else "FAILED"
-    rule = scenario.topology.partition(":")[0]
+    rule = topology_name(scenario)
     about = f"{scenario.nodes:,} nodes, {rule}, {trace.engine}, seed {scenario.seed}"
     title = _escape(f"{scenario.name} ({about}): {verdict}", 120)
-    figure.suptitle(title, x=0.01, ha="left", fontsize=11)
+    figure.suptitle(f"{title}\n{scored_models([scenario])}", x=0.01, ha="left", fontsize=11)
     if path is not None:
         figure.savefig(path, facecolor="white")
     return figure

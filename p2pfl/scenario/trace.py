@@ -100,10 +100,10 @@ class Trace:
         engine: "virtual" or "processes".
         times: (T,) seconds.
         presence: (T, n) int8 of `Presence`.
-        accuracy: (T, n) of the model that each node would hand out, on the common test set.
+        accuracy: (T, n) of each node's model that `measure.model` names, on the common test set.
         loss, metrics: (T, n) its test loss, and each of the task's metrics by name.
-        models: by node, that model's arrays by name at the end, without frozen ones. A node that
-            is down has that of its checkpoint, if there is one.
+        models: by node, the served model's arrays by name at the end, without frozen ones. A node
+            that is down has that of its checkpoint, if there is one.
         cycles, age: (T, n) training cycles over all incarnations; model ages.
         peers: (T, n) how many others each node believes alive.
         sent: (T, n) bytes of message bodies each node has sent since the beginning.

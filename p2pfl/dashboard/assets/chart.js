@@ -74,8 +74,8 @@ export class Chart {
     const picture = svg("svg", { "aria-hidden": "true" }, this.axes, this.curves);
     this.empty = el("p", { class: "empty" });
     this.plot = el("div", { class: "plot" }, picture, this.slider, this.empty);
-    const meaning = el("p", { class: "soft" }, about.meaning);
-    card.append(el("h2", {}, about.title), meaning, this.key, this.time, this.plot);
+    this.meaning = el("p", { class: "soft" }, about.meaning);
+    card.append(el("h2", {}, about.title), this.meaning, this.key, this.time, this.plot);
     const on = (kind, then) => this.slider.addEventListener(kind, then);
     on("pointermove", ({ offsetX }) => {
       const { from, until } = this.shape;

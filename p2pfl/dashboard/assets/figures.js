@@ -1,11 +1,12 @@
 // The page's charts and the curves in each.
 
 import { Chart } from "./chart.js";
-import { byId } from "./dom.js";
+import { byId, setText } from "./dom.js";
 import { isKnown, shortened, write } from "./format.js";
 
 const SHORTEST_S = 30;
 const LINES = 100; // maximum number of per-node lines
+const SCORED = "Scored: the model that each node serves, or that its script reports on.";
 
 // `lines` maps legend names to columns of the series `swarm[of]`.
 const CHARTS = {
@@ -76,6 +77,7 @@ export class Figures {
         .map(([line, column], at) => ({ name: line, points, column, kind: `whole-${at}` }))
         .filter((line) => line.name !== "worst tenth" || swarm.has_tenths)
         .filter(({ column }) => points.some((point) => isKnown(point[column])));
+      if (name === "accuracy") setText(chart.meaning, `${chart.about.meaning} ${run?.scored ?? SCORED}`);
       const rows = name === "presence" ? run.rows : null;
       chart.draw({ lines: [...(this[name]?.() ?? []), ...lines], rows, marks, from, until, now });
     }

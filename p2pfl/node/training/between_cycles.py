@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 _LATE_S = 30.0
 _BRIEF_S = 0.5
 """A first evaluation that is expected to be shorter follows the first cycle."""
-_OWN_EVERY = 5
+OWN_EVERY = 5
 """Nothing is decided by the own model's score, so only one evaluation in so many includes it."""
 GUEST_SHARE = 0.1
 _POLL_S = 0.1
@@ -127,7 +127,7 @@ class BetweenCycles:
             of_kept = await keeper.score_kept(self._measure)
         self.progress.record_evaluation(*(of_kept or (found, age, name)))
         if name == MEAN:
-            is_due = is_last or self._evaluations % _OWN_EVERY == 0
+            is_due = is_last or self._evaluations % OWN_EVERY == 0
             self._evaluations += 1
             del weights
             found = await self._measure(await copy_of(state.x)) if is_due else None

@@ -32,7 +32,7 @@ class Progress:
         evaluation: the newest evaluation that may be published.
         own_evaluation: the newest evaluation of all, which only this device's terminal shows.
         scored_model: the name of the model that these two are of.
-        own_accuracy: of the node's own model, while evaluations are of the one that users get.
+        own_accuracy, own_score: of the node's own model; evaluations are of the one that users get.
         data_change: describes the latest change of the training data.
         refused_reload: why the latest reload has left the previous data in use; else empty.
         is_reload_wanted: the program has said that there are new data.
@@ -54,6 +54,7 @@ class Progress:
     own_evaluation: Evaluation | None = None
     scored_model: str = ""
     own_accuracy: float | None = None
+    own_score: Evaluation | None = None
     data_change: str = ""
     refused_reload: str = ""
     is_reload_wanted: bool = False
@@ -95,9 +96,9 @@ class Progress:
         self.recorder.record(events.Cycle(now, self.cycles, steps, age, own_steps, loss, seconds))
 
     def record_own(self, found: Evaluation) -> None:
-        """Publish the accuracy of the node's own model, unless its test data are private."""
+        """Publish the score of the node's own model, unless its test data are private."""
         if not self.config.hides_test_results:
-            self.own_accuracy = found.accuracy
+            self.own_accuracy, self.own_score = found.accuracy, found
 
     def record_evaluation(self, found: Evaluation, age: int, name: str = LATEST) -> None:
         """Publish an evaluation of the model of this age and name, unless its data are private."""

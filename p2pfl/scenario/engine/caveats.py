@@ -31,6 +31,12 @@ def caveats(scenario: Scenario) -> list[str]:
         if key in values.get(table, ())
     ]
     notes += overruled(common_config(scenario))
+    has_choice = scenario.program is None and scenario.task.name not in MODELLED
+    if has_choice and scenario.node.preset != "default" and scenario.measure.model == "served":
+        notes.append(
+            "the scores are of each node's estimate of the mean, which is no part of "
+            f'{scenario.node.preset}; measure.model = "own" scores the models themselves'
+        )
     return [*notes, *_of_events(scenario), *_of_topology(scenario), *_of_churn_trace(scenario)]
 
 
@@ -60,6 +66,7 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     if task.name in MODELLED:
         rate = "learning_rate" if task.name == "averaging" else ""
         yield "task", f"partition minimum batch_size {rate}", f"for the task {task.name}"
+        yield "measure", "model", f"for the task {task.name}"
     else:
         yield "task", "size spread", "for a task with data"
     if task.tables or task.split_by or task.name == CLINICS:

@@ -39,7 +39,9 @@ from p2pfl.scenario.output.wording import (
     figure_text,
     other_figures,
     percent,
+    scored_models,
     title,
+    topology_name,
 )
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Trace
@@ -150,7 +152,7 @@ def recording(trace: Trace, command: str, folder: Path | None = None) -> dict[st
         "view": {
             "format": FORMAT,
             "name": scenario.name,
-            "swarm": f"{scenario.topology}, seed {scenario.seed}{shown}",
+            "swarm": f"{topology_name(scenario)}, seed {scenario.seed}{shown}",
             "fields": [
                 field._asdict() for field in FIELDS if field.key in ("name", "state", *columns)
             ],
@@ -163,6 +165,7 @@ def recording(trace: Trace, command: str, folder: Path | None = None) -> dict[st
             "notes": [note for note in trace.notes if note not in doubted],
         },
         "seconds": trace.seconds,
+        "scored": scored_models([scenario]),
         "nodes": scenario.nodes,
         "names": [names[index] for index in indices],
         "times": _rounded(trace.times[samples], 6),

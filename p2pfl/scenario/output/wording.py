@@ -6,9 +6,12 @@ The terminal, the report and the plots share them, so each of `checks.figures` h
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
+from pathlib import Path
 
+from p2pfl.core.topology import EDGES
 from p2pfl.scenario.checks import baseline_series, figures
-from p2pfl.scenario.spec import Bound
+from p2pfl.scenario.spec import MODELLED, Bound, Scenario
 from p2pfl.scenario.spec.measures import BASELINES, METRIC, Measure
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.units import count_text, size_text
@@ -47,6 +50,25 @@ def number(value: float | None) -> str:
 def title(name: str) -> str:
     """A figure's name in words: `stall_s` is the longest stall."""
     return _TITLES.get(name, name.removeprefix(METRIC).replace("_", " "))
+
+
+def topology_name(scenario: Scenario) -> str:
+    """Name the topology for a title, without a file's folder or a list of links."""
+    return "edges" if scenario.topology.startswith(EDGES) else Path(scenario.topology).name
+
+
+def scored_models(scenarios: Iterable[Scenario]) -> str:
+    """Say in a sentence which models the curves of these scenarios show."""
+    first, *others = dict.fromkeys(map(_scored_model, scenarios))
+    return f"Scored: {'own or served models, by measure.model' if others else first}."
+
+
+def _scored_model(scenario: Scenario) -> str:
+    if scenario.program is not None:
+        return "the model that each program reports on"
+    if scenario.measure.model == "own" or scenario.task.name in MODELLED:
+        return "each node's own model"
+    return "the model that each node serves, in gossip usually its estimate of the swarm's mean"
 
 
 def baselines_of(figure: str, measure: Measure) -> dict[str, str]:

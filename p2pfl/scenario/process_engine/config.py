@@ -14,6 +14,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import labels
 from p2pfl.learning.task import BUILT_IN, find_task, read_data
 from p2pfl.node.config_checks import unused_by
+from p2pfl.node.training.between_cycles import OWN_EVERY
 from p2pfl.scenario.engine.churn import initially_absent
 from p2pfl.scenario.engine.epochs import ends_by_epochs
 from p2pfl.scenario.load import common_config, node_settings, topology_rules
@@ -141,6 +142,7 @@ def node_config(scenario: Scenario, index: int, step_s: float) -> dict[str, Any]
         every_s = min(
             max(seconds / scenario.measure.samples, STATUS_S), node.train.evaluate_every_s
         )
+        every_s /= OWN_EVERY if scenario.measure.model == "own" else 1
         values["train"] = {**values.get("train", {}), "evaluate_every_s": every_s}
     own = {"learning_rate": task.learning_rate, "batch_size": task.batch_size}
     return {

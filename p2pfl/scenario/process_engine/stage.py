@@ -581,8 +581,10 @@ class ProcessStage(Stage):
 
     def _score(self, index: int) -> Evaluation | None:
         status = fresh_status(self.nodes[index])
-        loss = np.nan if status.get("test_loss") is None else status["test_loss"]
-        return Evaluation(loss, status.get("accuracy"), 0, status.get("metrics", {}))
+        prefix = "own_" if self._scenario.measure.model == "own" else ""
+        loss, accuracy = status.get(f"{prefix}test_loss"), status.get(f"{prefix}accuracy")
+        metrics = status.get(f"{prefix}metrics", {})
+        return Evaluation(np.nan if loss is None else loss, accuracy, 0, metrics)
 
     def _distance(self) -> float:
         """That of the running nodes; once there are none, that of the results."""

@@ -272,6 +272,8 @@ class SimulatedStage(HostStage):
         """Take an exact sample of the honest nodes."""
         up = self._honest_up()
         results = {at: node.result(sealed=False).weights for at, node in up.items()}
+        if self._scenario.measure.model == "own":
+            results = {at: node.state.x for at, node in up.items()}
         results |= {at: final.weights for at, final in self._final.items()}
         handed_out = _stacked(list(results.values()))
         scores = self._learners.evaluate_all(handed_out, list(results))

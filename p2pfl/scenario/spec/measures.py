@@ -26,6 +26,11 @@ class Measure(Table):
     """How the swarm is sampled."""
 
     samples: int = Field(100, ge=2, le=10_000, description="samples over the whole run")
+    model: Literal["served", "own"] = Field(
+        "served",
+        description="what all curves and figures score: the model that a node hands out, usually "
+        "its estimate of the swarm's mean, or the one that it trains",
+    )
     last_share: Positive = Field(
         0.1, le=1, description="final figures are means over this last share of the run"
     )

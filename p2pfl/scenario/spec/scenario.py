@@ -184,6 +184,8 @@ class Scenario(Table):
         for key in ("pooled", "fedavg"):
             if getattr(self.measure, key):
                 obstacles[f"measure.{key}"] = "whose only baseline is measure.alone"
+        if self.measure.model == "own":
+            obstacles["measure.model"] = "which reports its scores itself"
         if self.adversary.attack != "none":
             obstacles["adversary.attack"] = "since attacks are simulated on tasks only"
         if self.lean:

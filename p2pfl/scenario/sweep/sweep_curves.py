@@ -17,7 +17,7 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from p2pfl.scenario.output.wording import baselines_of
+from p2pfl.scenario.output.wording import baselines_of, scored_models
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.sweep.sweep import Cell, Sweep
 from p2pfl.scenario.sweep.sweep_table import (
@@ -113,7 +113,8 @@ def _draw(sweep: Sweep, found: Sequence[Curves], path: Path) -> None:
     )
     figure.legend(handles=handles, loc="outside lower center", ncols=2, frameon=False, fontsize=9)
     words = f"p2pfl sweep: {sweep.name}, means over n seeds with 95 % confidence bands"
-    figure.suptitle(words, x=0.012, ha="left", fontsize=10)
+    scored = scored_models(cell.scenario for cell in sweep.cells)
+    figure.suptitle(f"{words}\n{scored}", x=0.012, ha="left", fontsize=10)
     figure.savefig(path)
 
 

@@ -423,7 +423,8 @@ def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
     n = len(sweep.seeds)
     words = f"{count_text(n, 'seed')}: means with 95 % confidence intervals, faint dots are runs"
     title = f"p2pfl sweep: {sweep.name}, {words}"
-    figure.suptitle(title, x=0.012, ha="left", fontsize=10)
+    scored = wording.scored_models(cell.scenario for cell in sweep.cells)
+    figure.suptitle(f"{title}\n{scored}", wrap=True, x=0.012, ha="left", fontsize=10)
     figure.savefig(path)
 
 
