@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 from p2pfl.config import NodeConfig, RobustConfig
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.errors import ConfigError
-from p2pfl.support.registry import Registry
+from p2pfl.support.registry import Registry, ResultError, guarded
 
 Floats: TypeAlias = NDArray[np.float64]
 Aggregate: TypeAlias = Callable[[Floats, int, float], Floats]
@@ -124,12 +124,21 @@ def aggregate(
         if chosen.from_own:
             mixing[0] = itself[0]
         if chosen.by_distance:
-            mixing = chosen.aggregate(mixing @ points, f, clip) @ mixing
+            mixing = _apply(name, mixing @ points, f, clip) @ mixing
     result = np.empty_like(own)
     for at, block in _blocks(own, others):
         mixed = block if mixing is None else mixing @ block
-        result[at] = mixed if chosen.by_distance else chosen.aggregate(mixed, f, clip)
+        result[at] = mixed if chosen.by_distance else _apply(name, mixed, f, clip)
     return result
+
+
+def _apply(name: str, values: Floats, f: int, clip: float) -> Floats:
+    def checked(result: Floats) -> Floats:
+        if np.size(result) != values.shape[1]:  # numpy would spread one number over the model
+            raise ResultError(f"returned the shape {np.shape(result)}, expected {values.shape[1:]}")
+        return result
+
+    return guarded(f"aggregation rule '{name}'", RULES[name].aggregate, checked)(values, f, clip)
 
 
 def models_needed(name: str, f: int, *, nnm: bool = False) -> int:
@@ -138,7 +147,7 @@ def models_needed(name: str, f: int, *, nnm: bool = False) -> int:
     Raises:
         ConfigError: there is no such rule.
     """
-    needed = max(RULES.find(name).min_models(f), 2)
+    needed = max(guarded(f"aggregation rule '{name}'", RULES.find(name).min_models)(f), 2)
     return max(needed, 2 * f + 1) if nnm else needed
 
 

@@ -88,6 +88,7 @@ FaultKind: TypeAlias = Literal[
     "unresolved",
     "too-few",
     "bug",
+    "rule",
     "journal",
     "evidence",
     "copied",

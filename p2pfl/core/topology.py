@@ -28,12 +28,12 @@ import re
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import lru_cache, wraps
+from functools import lru_cache, partial, wraps
 from types import MappingProxyType
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, SupportsIndex, TypeAlias, TypeVar
 
 from p2pfl.errors import ConfigError
-from p2pfl.support.registry import Registry
+from p2pfl.support.registry import Registry, ResultError, guarded
 from p2pfl.support.text import nfc
 
 Members: TypeAlias = tuple[str, ...]
@@ -158,7 +158,7 @@ class Rule:
 
         Raises:
             ValueError: `me` is not among the members.
-            ConfigError: a registered function has failed.
+            RuleError: a registered function has failed.
         """
         members = tuple(members)
         place = bisect_left(members, me)
@@ -169,14 +169,17 @@ class Rule:
         links = RULES[self.name].links
         if links in (full, random):
             return members[:place] + members[place + 1 :]
-        try:
-            near = set(links(place, members, self.parameter)) - {place}
-            return tuple([members[i] for i in sorted(near)])
-        except Exception as error:  # of a user's function, so it is no bug of the node
-            raise ConfigError(
-                f"the topology '{self.name}' must return indices of members, but failed for place "
-                f"{place} of {len(members)}: {type(error).__name__}: {error}"
-            ) from error
+        links = guarded(f"topology '{self.name}'", links, partial(_checked_places, len(members)))
+        near = set(links(place, members, self.parameter)) - {place}
+        return tuple([members[i] for i in sorted(near)])
+
+
+def _checked_places(count: int, result: Any) -> Iterable[int]:
+    if isinstance(result, Iterable):
+        result = list(result)  # a generator runs only now
+        if all(isinstance(one, SupportsIndex) and -count <= int(one) < count for one in result):
+            return list(map(int, result))
+    raise ResultError(f"must return indices of the {count} members, but returned {result!r:.80}")
 
 
 def parse_rule(text: str) -> Rule:

@@ -6,6 +6,7 @@
     │   │   ├── NoSamplesError    there are no samples
     │   │   └── OutOfMemoryError  they are sound, but this device has too little memory
     │   ├── CodeError          a file names a Python file, which nobody allowed to run
+    │   ├── RuleError          a rule or codec that the user has registered has failed
     │   └── StateError         the state directory cannot be used (damaged, or of another model)
     │       └── ProtectionError  the start would drop its key, certificate or epsilon
     ├── LearnerError           ours: training went wrong (non-finite loss or weights)
@@ -65,6 +66,13 @@ class CodeError(ConfigError):
 
     `allow_code=True`, on the command line `--allow-code`, allows it.
     """
+
+
+class RuleError(ConfigError):
+    """A function that the user has registered has raised, or has returned something unusable."""
+
+    is_fatal = True
+    """Whether a real node stops at once; otherwise it has lost one exchange."""
 
 
 class StateError(ConfigError):

@@ -16,11 +16,11 @@ from typing import Final
 from p2pfl.core import events
 from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.exchange.mixing import MixResult
-from p2pfl.core.exchange.staleness_rules import RuleError
 from p2pfl.core.limits import smoothed
 from p2pfl.core.wire.messages import Body, payload_of
-from p2pfl.errors import ConfigError, OutOfMemoryError, lack_of_memory
+from p2pfl.errors import ConfigError, OutOfMemoryError, RuleError, lack_of_memory
 from p2pfl.ports import Clock, Journal
+from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +30,10 @@ BUG: Final = "bug"
 _BUG_SHOWN = 200
 _REASONS = 32
 """Distinct reasons counted per peer; the text of a `WireError` contains peer input."""
+
+_RULE_FAILURES = 3
+"""So many failures of a user's rule stop a node that has never mixed. One that has mixed goes on,
+or a peer could stop it with values that the rule does not expect."""
 
 _MIN_TIMEOUTS = 3
 """Timeouts without any success that indicate a persistent problem."""
@@ -100,6 +104,7 @@ class Recorder:
         counters: totals since the node started.
         failing_s: for how long every exchange has failed, as of the latest one.
         lack_of_memory, rule_error: has made an exchange fail, for which the node stops.
+        warnings: the latest about the user's rules and codec, by subject.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
@@ -108,6 +113,7 @@ class Recorder:
         self._failing_since = math.inf
         self.lack_of_memory: OutOfMemoryError | None = None
         self.rule_error: RuleError | None = None
+        self.warnings: dict[str, str] = {}
         self._journal = journal
         self._clock = clock
 
@@ -137,14 +143,29 @@ class Recorder:
             self.lack_of_memory = lack
             return
         if isinstance(error, RuleError):
-            self.rule_error = error
-        if isinstance(error, ConfigError):  # a rule that the user has registered
+            self.rule_failed(error)
+            counters = self.counters
+            has_mixed = any(counters.staleness_counts) or counters.initiator[Outcome.SWAP]
+            if error.is_fatal or (counters.faults["rule"] >= _RULE_FAILURES and not has_mixed):
+                self.rule_error = error
+            return
+        if isinstance(error, ConfigError):
             log.error("%s", error)
         else:
             log.error(
                 "unexpected exception in %s; please report this p2pfl bug", where, exc_info=error
             )
         self.fault(BUG, f"{where}: {type(error).__name__}: {error}"[:_BUG_SHOWN])
+
+    def rule_failed(self, error: RuleError) -> None:
+        """Count and show the failure of a user's function; call it from the `except` block."""
+        self.warnings["failure"] = text = printable(str(error))
+        self.fault("rule", text)
+
+    def warn_of_own_code(self, subject: str, text: str) -> None:
+        """Log a warning, and show it in the status."""
+        self.warnings[subject] = text
+        log.warning("%s", text)
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:
         """Record membership changes."""

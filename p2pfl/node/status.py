@@ -199,6 +199,7 @@ def describe(node: Components) -> dict[str, Any]:
             *node.rpc.settings.warnings(node.peers.present()),
             *(shared.warnings if shared else ()),
             *node.progress.warnings,
+            *node.recorder.warnings.values(),
             *weighting.warnings(node),
             *of_score.values(),
         ],

@@ -46,6 +46,7 @@ from p2pfl.sim.attacks import ATTACKS, AdversaryView, AttackContext
 from p2pfl.sim.host import Host
 from p2pfl.sim.network import MemoryTransport, discard
 from p2pfl.sim.world import World
+from p2pfl.support.registry import guarded
 
 _MARGIN = 0.99
 """Fraction of the victim's distance limit to use, since its model moves during the transfer."""
@@ -77,7 +78,12 @@ class Adversary:
         ends_s: float | None = None,
         adaptive: Literal["never", "clip", "reach"] = "clip",
     ) -> None:
-        self.attack = ATTACKS[attack]
+        functions: dict[str, Any] = {
+            key: guarded(f"attack '{attack}'", function)
+            for key in ("forge", "corrupt", "traffic")
+            if (function := getattr(ATTACKS[attack], key))
+        }
+        self.attack = replace(ATTACKS[attack], **functions)
         self.strength = self.attack.strength if strength is None else strength
         self.view = AdversaryView(world, places)
         self.adaptive = adaptive

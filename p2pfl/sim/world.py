@@ -322,7 +322,7 @@ class World:
         return SimulatedNode(node, services)
 
     def _on_event(self, place: int, event: Event) -> None:
-        if type(event) is Fault and event.kind == BUG:
+        if type(event) is Fault and event.kind in (BUG, "rule"):
             # recorded inside the except block, so the traceback is still available
             self.loop.failure = sys.exception() or RuntimeError(event.detail)
         else:

@@ -1,16 +1,23 @@
-"""A registry of implementations that the configuration selects by name."""
+"""A registry of implementations that the configuration selects by name.
+
+Every function that a user has registered is called through `guarded`.
+"""
 
 from __future__ import annotations
 
 import difflib
 import inspect
+import traceback
 from collections.abc import Callable, Iterable
-from os.path import realpath
-from typing import Any, TypeVar
+from functools import wraps
+from numbers import Real
+from os.path import basename, realpath
+from typing import Any, ParamSpec, TypeVar
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, RuleError, is_out_of_memory
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class Registry(dict[str, T]):
@@ -62,6 +69,64 @@ class Registry(dict[str, T]):
         known = ", ".join(written or sorted(self))
         where = where or f"{self.what} '{name}'"
         raise ConfigError(f"{where}: no such {self.what.split()[-1]}; {hint}known: {known}")
+
+
+def is_built_in(function: object) -> bool:
+    """Whether a function is part of p2pfl, so that its failure would be our bug."""
+    return str(getattr(function, "__module__", "")).startswith("p2pfl.")
+
+
+def guarded(
+    what: str,
+    function: Callable[P, T],
+    check: Callable[[Any], T] | None = None,
+    *,
+    is_fatal: bool = True,
+) -> Callable[P, T]:
+    """Wrap a user's function so that it fails with a `RuleError`; return a built-in one as it is.
+
+    Args:
+        what: names it in that error, as in "mixing rule 'mine'".
+        check: returns the result as it is used, or raises an error that says what was expected.
+        is_fatal: see `RuleError`.
+    """
+    if is_built_in(function):
+        return function
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            result = function(*args, **kwargs)
+            return result if check is None else check(result)
+        except Exception as error:
+            if is_out_of_memory(error):
+                raise
+            failure = RuleError(f"your {what} {_what_happened(error, function)}")
+            failure.is_fatal = is_fatal
+            raise failure from error
+
+    return call
+
+
+class ResultError(ValueError):
+    """Raised by a `check` of `guarded`; the text continues a sentence about the function."""
+
+
+def checked_share(result: object) -> float:
+    """The `check` of a function that returns a weight."""
+    if not (isinstance(result, Real) and 0 <= float(result) <= 1):
+        raise ResultError(f"returned {result!r:.80}, expected a number from 0 to 1")
+    return float(result)
+
+
+def _what_happened(error: Exception, function: Callable[..., object]) -> str:
+    if isinstance(error, ResultError):
+        return str(error)
+    file, _ = _definition(function) or ("", "")
+    frames = traceback.extract_tb(error.__traceback__)
+    lines = [frame.lineno for frame in frames if realpath(frame.filename) == file]
+    place = f" in {basename(file)}, line {lines[-1]}" if lines else ""
+    return f"raised {type(error).__name__}{place}: {error}".removesuffix(": ")
 
 
 def _definition(function: Callable[..., object] | None) -> tuple[str, str] | None:

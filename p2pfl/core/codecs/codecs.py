@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import NoReturn, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,9 +24,9 @@ from numpy.typing import NDArray
 from p2pfl.core.codecs import near
 from p2pfl.core.parameters import CHUNK, Vector, chunks, is_finite
 from p2pfl.core.parameters.parts import BLOCK
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, RuleError
 from p2pfl.support.frozen import frozen
-from p2pfl.support.registry import Registry
+from p2pfl.support.registry import Registry, guarded
 
 Bytes: TypeAlias = NDArray[np.uint8]
 
@@ -102,6 +102,20 @@ def encode(codec: str, vector: Vector, rng: np.random.Generator) -> Encoded:
     return encoded
 
 
+def relative_error(encoded: Encoded, values: Vector) -> float:
+    """Return what a codec has lost of the first `values` that it encoded, as a share of their norm.
+
+    Raises:
+        RuleError: the codec cannot read its own bytes.
+    """
+    at, what = slice(0, values.size), f"your codec '{encoded.codec}'"
+    if (shape := np.shape(decoded := encoded.values(at))) != values.shape:
+        raise RuleError(f"{what} decoded the shape {shape}, expected {values.shape}")
+    if not codec_of(encoded.codec).finite(encoded.chunk(at)):
+        raise RuleError(f"{what} has encoded finite weights, and says that they are not finite")
+    return float(np.linalg.norm(decoded - values) / (np.linalg.norm(values) or 1))
+
+
 def _encode_float32(values: Vector, _: np.random.Generator, out: Bytes) -> None:
     out.view("<f4")[:] = values
 
@@ -156,7 +170,18 @@ def _finite_int8(data: Bytes) -> bool:
         return is_finite(_decode_int8(data, blocks.size * INT8_BLOCK))
 
 
-CODECS: Registry[Codec] = Registry("codec", "encode")
+class _Codecs(Registry[Codec]):
+    """Guards a codec's functions once, since they are called from many places."""
+
+    def __setitem__(self, name: str, codec: Codec) -> None:
+        functions: dict[str, Any] = {
+            key: guarded(f"codec '{name}'", getattr(codec, key), is_fatal=False)
+            for key in ("encode", "decode", "finite")
+        }
+        super().__setitem__(name, replace(codec, **functions))
+
+
+CODECS = _Codecs("codec", "encode")
 CODECS.add("float32", Codec(1, 4, _encode_float32, _decode_float32, _finite_float32, in_place=True))
 CODECS.add("float16", Codec(1, 2, _encode_float16, _decode_float16, _finite_float16, chunk=1 << 15))
 CODECS.add(

@@ -7,12 +7,13 @@ arXiv:1903.03934, section 5.2), with a training cycle in place of an update at i
 from __future__ import annotations
 
 from collections.abc import Callable
-from numbers import Real
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple, TypeAlias
 
 from p2pfl.config import GossipConfig
-from p2pfl.errors import ConfigError
-from p2pfl.support.registry import Registry
+from p2pfl.errors import RuleError as RuleError
+from p2pfl.support.registry import Registry, checked_share, guarded
 
 STALE_AGE = 0.8
 """A model with this share of its peer's age counts in full, since catching up costs a download,
@@ -40,28 +41,17 @@ class Lag(NamedTuple):
 Discount: TypeAlias = Callable[[Lag], float]
 
 
-class RuleError(ConfigError):
-    """A registered function has failed. The node stops, since it could not mix any more."""
-
-
-class StalenessRule(NamedTuple):
+@dataclass(frozen=True)
+class StalenessRule:
     """A registered rule."""
 
     name: str
     function: Discount
 
-    def weight(self, lag: Lag) -> float:
-        """Call the function; raise `RuleError` unless it returns a number from 0 to 1."""
-        try:
-            weight: object = self.function(lag)
-        except Exception as error:  # of a user's function, so it is no bug of the node
-            raise RuleError(f"the staleness rule '{self.name}' raised {error!r}") from error
-        if not (isinstance(weight, Real) and 0 <= float(weight) <= 1):
-            raise RuleError(
-                f"the staleness rule '{self.name}' returned {weight!r}, expected a number from "
-                "0 to 1"
-            )
-        return float(weight)
+    @cached_property
+    def weight(self) -> Discount:
+        """The function, which raises `RuleError` unless it returns a number from 0 to 1."""
+        return guarded(f"staleness rule '{self.name}'", self.function, checked_share)
 
 
 RULES = Registry[StalenessRule]("staleness rule", "function")

@@ -9,12 +9,12 @@ get less (`mixing.MixingBudget`).
 from __future__ import annotations
 
 from collections.abc import Callable
-from numbers import Real
+from dataclasses import dataclass
+from functools import cached_property
 from typing import NamedTuple, Protocol, TypeAlias
 
 from p2pfl.config import GossipConfig
-from p2pfl.errors import ConfigError
-from p2pfl.support.registry import Registry
+from p2pfl.support.registry import Registry, checked_share, guarded
 
 
 class Meeting(NamedTuple):
@@ -94,24 +94,17 @@ class Pair:
 Weigh: TypeAlias = Callable[[Meeting], float]
 
 
-class MixingRule(NamedTuple):
+@dataclass(frozen=True)
+class MixingRule:
     """A registered rule."""
 
     name: str
     function: Weigh
 
-    def weight(self, meeting: Meeting) -> float:
-        """Return the weight of an exchange.
-
-        Raises:
-            ConfigError: the function has returned no share.
-        """
-        weight: object = self.function(meeting)
-        if not (isinstance(weight, Real) and 0 <= float(weight) <= 1):
-            raise ConfigError(
-                f"the mixing rule '{self.name}' returned {weight!r}, expected a number from 0 to 1"
-            )
-        return float(weight)
+    @cached_property
+    def weight(self) -> Weigh:
+        """The function, which raises `RuleError` unless it returns a number from 0 to 1."""
+        return guarded(f"mixing rule '{self.name}'", self.function, checked_share, is_fatal=False)
 
 
 RULES = Registry[MixingRule]("mixing rule", "function")

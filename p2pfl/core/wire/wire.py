@@ -73,7 +73,7 @@ from p2pfl.core.wire.messages import (
     SwapMoments,
     payload_of,
 )
-from p2pfl.errors import UnknownMessageError, VersionError, WireError
+from p2pfl.errors import RuleError, UnknownMessageError, VersionError, WireError
 from p2pfl.support.frozen import replaced
 from p2pfl.support.text import printable
 
@@ -313,8 +313,11 @@ def check_finite(head: Head, data: Bytes) -> None:
         WireError: a value is not finite.
     """
     payload = payload_of(head.packet.body)
-    if payload is not None and data.size and not codec_of(payload.codec).finite(data):
-        raise WireError("payload has a value that is not finite")
+    try:
+        if payload is not None and data.size and not codec_of(payload.codec).finite(data):
+            raise WireError("payload has a value that is not finite")
+    except RuleError as error:  # a peer may send any bytes
+        raise WireError(str(error)) from error
 
 
 def _payload(kind: str, shape: Any) -> Encoded | None:

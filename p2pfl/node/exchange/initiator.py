@@ -19,11 +19,14 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import (
+    CODECS,
     NEAR,
     Bytes,
     Snapshot,
+    codec_of,
     round_trip_nbytes,
 )
+from p2pfl.core.codecs.codecs import relative_error
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
@@ -34,7 +37,7 @@ from p2pfl.core.links.links import Choice
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import chunks
-from p2pfl.core.parameters.parts import PART_VALUES, size_of, span, unit_of
+from p2pfl.core.parameters.parts import PART_VALUES, size_of, span, unit_of, values_of
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.core.update.correction import unpack_pace
 from p2pfl.core.wire.capabilities import Capability
@@ -54,6 +57,7 @@ from p2pfl.core.wire.messages import (
     SignedDigest,
     payload_of,
 )
+from p2pfl.errors import RuleError
 from p2pfl.node.exchange.calls import WAIT_MAX_S, pack_wait, unpack_wait
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import pack_degree
@@ -66,6 +70,7 @@ from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import Spawn, drive
 from p2pfl.ports import Clock, Signer
 from p2pfl.support.frozen import replaced
+from p2pfl.support.registry import is_built_in
 
 _BACKOFF_MAX_S = 60.0
 _UNREACHABLE_BACKOFF_S, _NEVER_REPLIED_BACKOFF_S = 1.0, 60.0
@@ -74,6 +79,8 @@ _MISSES_PER_CYCLE = 64
 _BLOCKED, _BLOCKED_BACKOFF_S = (Reason.SUSPENDED, Reason.DENIED, Reason.PROOF), 30.0
 _SLOW_MIN_S = 0.2
 _PART_TRIES, _RETRY_S = 4, 0.05
+_LOSS_MAX = 0.1
+"""A user's codec is warned of if it changes weights by more than this share of their norm."""
 _PROMPT_ACK_BYTES = 1 << 20
 """Larger replies are acknowledged immediately, to free the responder's cache."""
 
@@ -111,6 +118,8 @@ class Initiator:
 
     def __post_init__(self) -> None:
         self._line = SlowLine(self.rpc)
+        codec = CODECS.get(self.config.gossip.codec)
+        self._is_codec_untried = codec is not None and not is_built_in(codec.encode)
 
     def neighbours(self) -> tuple[str, ...]:
         """See `Partners`."""
@@ -283,6 +292,8 @@ class Initiator:
         settled: list[MixResult] = []
         with state.part_snapshot(codec, part, self.clock()) as snapshot:
             began = self.clock()
+            if self._is_codec_untried:
+                self._try_codec(snapshot)
             await drive(snapshot.work)
             state.link_policy.meter.on_encoded(codec, snapshot.encoded.size, self.clock() - began)
             request = state.build_request(exchange, snapshot, self.clock())
@@ -319,6 +330,26 @@ class Initiator:
                 self.swaps.after_exchange(peer, request.payload)
             return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 
+    def _try_codec(self, snapshot: Snapshot) -> None:
+        """Compare a new snapshot's first chunk with the weights; a codec that fails here is fatal."""
+        encoded, x = snapshot.encoded, self.state.x
+        at = slice(0, min(encoded.size, codec_of(encoded.codec).chunk))
+        values = (values_of(x, encoded.part) if encoded.part else x)[at].copy()
+        try:
+            next(snapshot.work, None)
+            lost = relative_error(encoded, values)
+        except RuleError as error:
+            error.is_fatal = True
+            raise
+        self._is_codec_untried = not values.any()
+        if lost > _LOSS_MAX:
+            self.rpc.recorder.warn_of_own_code(
+                "loss",
+                f"your codec '{encoded.codec}' changes the weights by {lost:.0%} of their norm, "
+                "which can ruin training, since it gets whole weights and not updates; to send "
+                "fewer values, set gossip.part with a built-in codec",
+            )
+
     async def _call(
         self,
         peer: str,
@@ -330,7 +361,7 @@ class Initiator:
         wait_s = self._wait_s(peer)
         transfer_s = self.throttle.transfer_s(request.payload.data.nbytes)
         timeout_s = self.rpc.timeout_s(peer, request) + transfer_s + wait_s
-        extensions = pack_degree(len(self.neighbours())) | pack_wait(wait_s)
+        extensions = pack_degree(len(self.partners.neighbours())) | pack_wait(wait_s)
         policy = self.state.link_policy
         result = await self.rpc.call(peer, request, timeout_s, room, begin, extensions)
         waited_s = min(unpack_wait(result.packet), wait_s) if result.packet else wait_s

@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.topology import Rule
+from p2pfl.errors import RuleError
 from p2pfl.node.peers.rpc import Rpc
 
 log = logging.getLogger(__name__)
@@ -60,7 +61,10 @@ class Partners:
             if self.rule.links:
                 self._neighbours = self._by_edge_list(verified)
             else:
-                self._neighbours = self.rule.neighbours(self.rpc.me, verified)
+                try:
+                    self._neighbours = self.rule.neighbours(self.rpc.me, verified)
+                except RuleError as error:  # it may work again with other members
+                    self.rpc.recorder.rule_failed(error)
         return self._neighbours
 
     def is_linked(self, peer: str) -> bool:

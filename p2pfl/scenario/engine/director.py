@@ -24,6 +24,7 @@ from p2pfl.scenario.spec import FAULTS, ChurnEvent, FaultEvent, Scenario, Who
 from p2pfl.scenario.trace import Mark
 from p2pfl.sim.faults import Link
 from p2pfl.sim.world import rng_for
+from p2pfl.support.registry import guarded
 
 NEVER_S = 1e9
 """The end of a pause that lasts, since no run is longer."""
@@ -227,7 +228,7 @@ class Director:
         text = kind.message.format(*listed, all=" | ".join(listed), by_s=event.by_s)
         if event.kind == "pause":
             self.done["frozen"] += len(affected)
-        undo = INJECTORS[event.kind](stage, event, *groups)
+        undo = guarded(f"fault '{event.kind}'", INJECTORS[event.kind])(stage, event, *groups)
         self._after_fault(event)
         between = tuple(map(frozenset, groups))
         mark = Mark(event.at, event.until, text, tuple(affected), event.kind, sides=between)
@@ -239,7 +240,7 @@ class Director:
 
     def _repair(self, event: FaultEvent, undo: Undo, text: str) -> None:
         self._pauses_left -= event.kind == "pause"
-        undo()
+        guarded(f"fault '{event.kind}', at its end,", undo)()
         self._after_fault(event)
         self._announce(f"over: {text}")
 

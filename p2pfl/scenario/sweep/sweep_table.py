@@ -214,7 +214,7 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:
     by_wording: dict[str, list[str]] = {}
     for summary in summaries:
-        for note in summary.get("notes", ()):
+        for note in (*summary.get("notes", ()), *summary.get("warnings", ())):
             by_wording.setdefault(re.sub(r"[-\d.,]+", "", note), []).append(note)
     return [f"{one[0]}{' (and the like)' * (len(set(one)) > 1)}" for one in by_wording.values()]
 
