@@ -118,6 +118,9 @@ class GossipConfig(WithAuto):
     mixing_rule: str = Field(
         "staleness", description="chooses each exchange's mixing weight; you can register your own"
     )
+    partner_rule: str = Field(
+        "random", description="chooses each exchange's neighbour; you can register your own"
+    )
     mixing_weight: float = Field(
         0.5, gt=0, le=1, description="c0, the mixing weight; no rule gets more"
     )
