@@ -17,6 +17,7 @@ from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import obstacle
 from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError
+from p2pfl.node.exchange import partners
 from p2pfl.ports import DeviceMonitor, Learner, QuotaStore
 
 log = logging.getLogger(__name__)
@@ -33,6 +34,7 @@ def check_config(config: NodeConfig) -> None:
     standalone(config.gossip.codec)
     parse_rule(config.topology)
     aggregation.check(config)
+    partners.RULES.find(config.gossip.partner_rule)
     staleness = staleness_rules.RULES.find(config.gossip.staleness_rule)
     if config.fault_model == "byzantine" and staleness.function is not staleness_rules.catch_up:
         raise ConfigError(

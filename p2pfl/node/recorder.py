@@ -16,7 +16,7 @@ from typing import Final
 from p2pfl.core import events
 from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.exchange.mixing import MixResult
-from p2pfl.core.limits import smoothed
+from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.wire.messages import Body, payload_of
 from p2pfl.errors import ConfigError, OutOfMemoryError, RuleError, lack_of_memory
 from p2pfl.ports import Clock, Journal
@@ -105,6 +105,7 @@ class Recorder:
         failing_s: for how long every exchange has failed, as of the latest one.
         lack_of_memory, rule_error: has made an exchange fail, for which the node stops.
         warnings: the latest about the user's rules and codec, by subject.
+        last_mixes: the time and the distance of each peer's last exchange; None keeps none.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
@@ -113,6 +114,7 @@ class Recorder:
         self._failing_since = math.inf
         self.lack_of_memory: OutOfMemoryError | None = None
         self.rule_error: RuleError | None = None
+        self.last_mixes: dict[str, tuple[float, float]] | None = None
         self.warnings: dict[str, str] = {}
         self._journal = journal
         self._clock = clock
@@ -189,6 +191,9 @@ class Recorder:
         delay = mixed.staleness if outcome == Outcome.FLOW else 0.0
         self.counters.exchange(role, outcome, delay, distance)
         now = self._clock()
+        if self.last_mixes is not None and outcome in ACCEPTED:
+            mix = now, math.inf if distance is None else distance
+            put_bounded(self.last_mixes, peer, mix, self.counters.limit)
         self._failing_since = math.inf if outcome in ACCEPTED else min(self._failing_since, now)
         self.failing_s = max(now - self._failing_since, 0.0)
         taken, given = payload_of(received), payload_of(sent)

@@ -21,6 +21,7 @@ from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import check_code, find_task, task_file
 from p2pfl.learning.task.modules import run_file
 from p2pfl.learning.task.set_values import forget_scripts, set_by
+from p2pfl.node.exchange import partners
 from p2pfl.scenario.spec import FAULTS, Scenario
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.sim.attacks import ATTACKS
@@ -107,4 +108,4 @@ def has_code(scenario: Scenario) -> bool:
 def registered() -> list[dict[str, Any]]:
     """Copies of all registries, by which to tell whether a script adds to them."""
     registries = aggregation.RULES, topology.RULES, weighting.RULES, CODECS, ATTACKS, FAULTS
-    return [dict(registry) for registry in (*registries, staleness_rules.RULES)]
+    return [dict(registry) for registry in (*registries, staleness_rules.RULES, partners.RULES)]

@@ -25,7 +25,7 @@ class Registry(dict[str, T]):
 
     Args:
         what: one entry, for error texts, as in "aggregation rule".
-        function: names the entry's attribute that holds the function which defines it.
+        function: names the entry's attribute that holds its function, unless it is one itself.
     """
 
     def __init__(self, what: str, function: str = "") -> None:
@@ -40,7 +40,7 @@ class Registry(dict[str, T]):
             ValueError: the name is taken.
         """
         if name in self:
-            functions = [getattr(one, self._function, None) for one in (self[name], entry)]
+            functions = [self._function_of(one) for one in (self[name], entry)]
             old, new = map(_definition, functions)
             if old is None or (old != new and not all(map(_is_of_cell, functions))):
                 raise ValueError(f"there is a {self.what} '{name}' already")
@@ -48,8 +48,11 @@ class Registry(dict[str, T]):
 
     def file_of(self, name: str) -> str | None:
         """The file that defines an entry's function, if there is such an entry."""
-        found = _definition(getattr(self.get(name), self._function, None))
+        found = _definition(self._function_of(self.get(name)))
         return found[0] if found else None
+
+    def _function_of(self, entry: object) -> Any:
+        return getattr(entry, self._function, None) if self._function else entry
 
     def find(self, name: str, *, where: str = "", written: Iterable[str] = ()) -> T:
         """Look up an entry.

@@ -1,13 +1,15 @@
-"""With whom a node exchanges: its neighbours by the topology, and a random one that is free."""
+"""With whom a node exchanges: its neighbours by the topology, and one of them by a rule."""
 
 from __future__ import annotations
 
 import logging
+import math
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import accumulate
+from typing import TypeAlias
 
 import numpy as np
 
@@ -15,6 +17,7 @@ from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.topology import Rule
 from p2pfl.errors import RuleError
 from p2pfl.node.peers.rpc import Rpc
+from p2pfl.support.registry import Registry, ResultError, guarded
 
 log = logging.getLogger(__name__)
 
@@ -22,6 +25,73 @@ SLOW, _PICKS = 4.0, 8
 """A peer more than `SLOW` times slower than the median is picked proportionally less often, and
 its exchanges release their slot and weight. Otherwise a few deliberately slow peers could hold all
 slots, as they try in the scenario `adversary-slow-drip`."""
+
+
+@dataclass(slots=True)
+class Choice:
+    """What a node knows when it chooses the partner of one exchange.
+
+    Attributes:
+        me: its own id.
+        neighbours: the sorted ids of the neighbours that it can call now; at least one.
+        rng: is seeded, so that a simulation can be repeated.
+    """
+
+    me: str
+    neighbours: tuple[str, ...]
+    rng: np.random.Generator
+    _rpc: Rpc
+    _masses: MassTable
+
+    def name(self, node: str) -> str:
+        """Return the name of a neighbour, or of `me`."""
+        return self._rpc.config.name if node == self.me else self._rpc.peers.peer(node).name
+
+    def samples(self, peer: str) -> int:
+        """Return a neighbour's number of training samples; 0 if it does not tell."""
+        return self._rpc.peers.claim_of(peer).samples
+
+    def round_trip_s(self, peer: str) -> float:
+        """Return the usual time of an exchange with a neighbour; 0 before this node has called."""
+        return self._rpc.state.times.of(peer).whole.mean_s
+
+    def since_mixed_s(self, peer: str) -> float:
+        """Return the time since the last exchange with a neighbour; infinity before the first."""
+        return self._rpc.clock() - self._last_mix(peer)[0]
+
+    def distance(self, peer: str) -> float:
+        """Return the l2 distance of the values in that exchange; infinity if it is not known."""
+        return self._last_mix(peer)[1]
+
+    def _last_mix(self, peer: str) -> tuple[float, float]:
+        return (self._rpc.recorder.last_mixes or {}).get(peer, (-math.inf, math.inf))
+
+
+Choose: TypeAlias = Callable[[Choice], str | None]
+RULES = Registry[Choose]("partner rule")
+
+
+def rule(name: str) -> Callable[[Choose], Choose]:
+    """Register a function from a `Choice` to one of its neighbours; None waits for the next cycle."""
+
+    def register(function: Choose) -> Choose:
+        RULES.add(name, function)
+        return function
+
+    return register
+
+
+@rule("random")
+def at_random(choice: Choice) -> str | None:
+    """Draw by mass, since a light partner moves a model little, and draw `SLOW` ones less often."""
+    peers, rng, masses = choice.neighbours, choice.rng, choice._masses.now
+    sums = list(accumulate(map(masses.of, peers))) if masses.of_peers else None
+    for _ in range(_PICKS):
+        at = bisect_left(sums, rng.random() * sums[-1]) if sums else int(rng.integers(len(peers)))
+        slowness = choice._rpc.state.times.slowness(peers[at])
+        if slowness <= SLOW or float(rng.random()) < SLOW / slowness:
+            return peers[at]
+    return None
 
 
 @dataclass(kw_only=True)
@@ -43,10 +113,15 @@ class Partners:
     _neighbours: tuple[str, ...] = ()
     _free_version: int = -1
     _free: tuple[str, ...] = ()
+    _offered: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         self.topology = self.rpc.config.topology
         self._repairs = self.rpc.config.repair_topology
+        name = self.rpc.config.gossip.partner_rule
+        self._choose = guarded(f"partner rule '{name}'", RULES.find(name), self._checked)
+        if self._choose is not at_random:
+            self.rpc.recorder.last_mixes = {}
 
     def follow(self, rule: Rule, *, repairs: bool) -> None:
         """Choose neighbours by this rule from now on; `repairs` replaces `repair_topology`."""
@@ -96,8 +171,8 @@ class Partners:
                 self.rpc.recorder.fault("name", detail)
 
     def pick(self, without: Set[str] = frozenset()) -> str | None:
-        """Pick a random neighbour that is not suspected, backed off or busy, if there is one."""
-        now, rng = self.rpc.clock(), self.rng
+        """Have the rule pick a neighbour that is not suspected, backed off or busy, if any is."""
+        now = self.rpc.clock()
         for peer in [peer for peer, until in self.backoff_until.items() if until <= now]:
             del self.backoff_until[peer]
         free = self.unsuspected()
@@ -110,20 +185,14 @@ class Partners:
             free = tuple([peer for peer in free if peer not in avoided])
         if self.rpc.trust.reputation:
             free = tuple([peer for peer in free if self._is_trusted(peer, now)])
-        for _ in range(_PICKS if free else 0):
-            peer = self._draw(free)
-            slowness = self.rpc.state.times.slowness(peer)
-            if slowness <= SLOW or float(rng.random()) < SLOW / slowness:
-                return peer
-        return None
+        self._offered = free
+        choice = Choice(self.rpc.me, free, self.rng, self.rpc, self.masses)
+        return self._choose(choice) if free else None
 
-    def _draw(self, peers: tuple[str, ...]) -> str:
-        """Draw by mass: a light partner moves a model little, and says little of the mean."""
-        masses = self.masses.now
-        if not masses.of_peers:
-            return peers[int(self.rng.integers(len(peers)))]
-        sums = list(accumulate(map(masses.of, peers)))
-        return peers[bisect_left(sums, self.rng.random() * sums[-1])]
+    def _checked(self, peer: object) -> str | None:
+        if peer is not None and not (isinstance(peer, str) and peer in self._offered):
+            raise ResultError(f"returned {peer!r:.80}, expected one of choice.neighbours, or None")
+        return peer and str(peer)  # `rng.choice` gives numpy's kind of string
 
     def sample_neighbours(self, count: int) -> list[str]:
         """Return up to `count` random unsuspected neighbours, also busy ones and those apart."""

@@ -16,6 +16,7 @@ from p2pfl.core import aggregation, topology
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import staleness_rules, weighting
 from p2pfl.errors import ConfigError
+from p2pfl.node.exchange import partners
 from p2pfl.scenario.engine.injectors import is_users
 from p2pfl.scenario.load import topology_rules
 from p2pfl.scenario.own_code import has_code
@@ -57,6 +58,7 @@ def _own_rules(scenario: Scenario) -> Iterator[tuple[str, Path]]:
     used: list[tuple[Registry[Any], str]] = [
         *((topology.RULES, rule.name) for rule in topology_rules(scenario)),
         (weighting.RULES, gossip.mixing_rule),
+        (partners.RULES, gossip.partner_rule),
         (staleness_rules.RULES, gossip.staleness_rule),
         (aggregation.RULES, scenario.node.robust.rule),
         (CODECS, gossip.codec),
