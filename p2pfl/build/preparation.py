@@ -31,6 +31,7 @@ from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.learning.task.task_loader import task_in_memory
+from p2pfl.learning.user_code import unreceived
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
@@ -297,4 +298,8 @@ def load_task(
         task = find_task(config.task, allow_code=allow_code, seed=config.data_seed)
     else:
         task = task_in_memory(in_memory, seed=config.data_seed)
+    for warning in unreceived(
+        task, config.model_dump(include=set(settings), exclude_defaults=True)
+    ):
+        log.warning("%s", warning)
     return with_hyperparameters(task, **settings), shard

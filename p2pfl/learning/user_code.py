@@ -6,20 +6,26 @@ shuts it down cleanly.
 
 from __future__ import annotations
 
+import ast
 import logging
 import traceback
-from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from copy import copy
 from pathlib import Path
 
 from p2pfl.errors import P2pflError, TaskError, lack_of_memory
 from p2pfl.learning.seeding import Generators
+from p2pfl.learning.task_type import Task
 from p2pfl.ports import Learner, Wrapper
 
 log = logging.getLogger(__name__)
 
 _EXTRAS = {"torch": "torch", "sklearn": "all", "mlxtend": "all"}
+_OF_BUILT_IN_LEARNERS = (
+    "learning_rate batch_size eval_batch_size weight_decay loss step optimizer scheduler clip_norm "
+    "shared buffers metrics device precision"
+)
 
 
 @contextmanager
@@ -83,6 +89,27 @@ class UserLearner(Wrapper):
         self.step = running("training", own)(inner.step)
         self.evaluate = running("evaluation")(inner.evaluate)
         self.restore = user_errors("resuming from the checkpoint", path)(Wrapper(inner).restore)
+
+
+def unreceived(task: Task, given: Mapping[str, object]) -> list[str]:
+    """Return a warning if there are settings that the task's own learner never gets.
+
+    Args:
+        task: as its file defines it. A name that the file reads itself may reach the learner so.
+        given: the settings of the node or the scenario.
+    """
+    if task.learner is None:
+        return []
+    keys = _OF_BUILT_IN_LEARNERS.split()
+    read = set(keys)
+    with suppress(OSError, SyntaxError):  # a notebook has no file
+        parts = ast.walk(ast.parse(Path(task.path or "").read_bytes()))
+        loads = (one for one in parts if isinstance(getattr(one, "ctx", None), ast.Load))
+        read = {getattr(one, "id", getattr(one, "attr", "")) for one in loads}
+    defined = {key for key in keys if getattr(task, key) != Task.__dataclass_fields__[key].default}
+    lost = ", ".join(key for key in keys if given.get(key) is not None or key in defined - read)
+    text = f"{task.name}: your learner never receives {lost}; set that in the learner's own code"
+    return [text] if lost else []
 
 
 def warn_if_all_shared(shared: Callable[[str], bool] | None, names: Collection[str]) -> None:

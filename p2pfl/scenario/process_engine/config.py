@@ -13,6 +13,7 @@ import numpy as np
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import labels
 from p2pfl.learning.task import BUILT_IN, find_task, read_data
+from p2pfl.learning.user_code import unreceived
 from p2pfl.node.config_checks import unused_by
 from p2pfl.node.training.between_cycles import OWN_EVERY
 from p2pfl.scenario.engine.churn import initially_absent
@@ -96,10 +97,11 @@ def as_simulated(scenario: Scenario) -> tuple[Scenario, list[str]]:
 
 
 def has_epochs(scenario: Scenario, notes: list[str]) -> bool:
-    """As `ends_by_epochs`, for which the task file is run."""
+    """As `ends_by_epochs`, for which the task file is run; notes what its learner lacks too."""
     if scenario.program is not None or not scenario.may_end:
         return False
     task = find_task(scenario.task.name, allow_code=True, seed=scenario.seed)
+    notes += unreceived(task, dict(scenario.task))
     return ends_by_epochs(scenario, task.epochs, notes)
 
 

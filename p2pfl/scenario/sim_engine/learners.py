@@ -32,6 +32,7 @@ from p2pfl.learning.simulated.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.learning.task.loading import owners_of
+from p2pfl.learning.user_code import unreceived
 from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Evaluation, Learner, State
 from p2pfl.scenario.engine.epochs import ends_by_epochs
@@ -106,8 +107,10 @@ class Learners:
 
     def _init_with_data(self, scenario: Scenario) -> None:
         nodes, spec, swarm = scenario.nodes, scenario.task, f"{SWARM} {scenario.seed}"
+        task = find_task(spec.name, allow_code=True, seed=self._seed)  # `load` has allowed it
+        self._notes += unreceived(task, dict(spec))
         task = with_hyperparameters(
-            find_task(spec.name, allow_code=True, seed=self._seed),  # `load` has allowed it
+            task,
             learning_rate=spec.learning_rate,
             batch_size=spec.batch_size,
             is_private=self._privacy.is_on,
