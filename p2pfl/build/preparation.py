@@ -298,8 +298,6 @@ def load_task(
         task = find_task(config.task, allow_code=allow_code, seed=config.data_seed)
     else:
         task = task_in_memory(in_memory, seed=config.data_seed)
-    for warning in unreceived(
-        task, config.model_dump(include=set(settings), exclude_defaults=True)
-    ):
+    for warning in unreceived(task, config.model_dump(exclude_defaults=True)):
         log.warning("%s", warning)
     return with_hyperparameters(task, **settings), shard

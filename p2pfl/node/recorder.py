@@ -164,9 +164,9 @@ class Recorder:
         self.warnings["failure"] = text = printable(str(error))
         self.fault("rule", text)
 
-    def warn_of_own_code(self, subject: str, text: str) -> None:
+    def warn_of_codec(self, text: str) -> None:
         """Log a warning, and show it in the status."""
-        self.warnings[subject] = text
+        self.warnings["codec"] = text
         log.warning("%s", text)
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:

@@ -11,13 +11,16 @@ import traceback
 from collections.abc import Callable, Iterable
 from functools import wraps
 from numbers import Real
-from os.path import basename, realpath
+from os.path import realpath, sep
+from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from p2pfl.errors import ConfigError, RuleError, is_out_of_memory
 
 T = TypeVar("T")
 P = ParamSpec("P")
+
+_PACKAGE = f"{Path(__file__).parents[1]}{sep}"
 
 
 class Registry(dict[str, T]):
@@ -74,9 +77,10 @@ class Registry(dict[str, T]):
         raise ConfigError(f"{where}: no such {self.what.split()[-1]}; {hint}known: {known}")
 
 
-def is_built_in(function: object) -> bool:
+def is_built_in(function: Callable[..., object]) -> bool:
     """Whether a function is part of p2pfl, so that its failure would be our bug."""
-    return str(getattr(function, "__module__", "")).startswith("p2pfl.")
+    code = getattr(inspect.unwrap(function), "__code__", None)  # task modules have names of ours
+    return code is not None and code.co_filename.startswith(_PACKAGE)
 
 
 def guarded(
@@ -128,7 +132,7 @@ def _what_happened(error: Exception, function: Callable[..., object]) -> str:
     file, _ = _definition(function) or ("", "")
     frames = traceback.extract_tb(error.__traceback__)
     lines = [frame.lineno for frame in frames if realpath(frame.filename) == file]
-    place = f" in {basename(file)}, line {lines[-1]}" if lines else ""
+    place = f" in {Path(file).name}, line {lines[-1]}" if lines else ""
     return f"raised {type(error).__name__}{place}: {error}".removesuffix(": ")
 
 

@@ -331,7 +331,7 @@ class Initiator:
             return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 
     def _try_codec(self, snapshot: Snapshot) -> None:
-        """Compare a new snapshot's first chunk with the weights; a codec that fails here is fatal."""
+        """Compare a new snapshot's first chunk with the weights; a failure here is fatal."""
         encoded, x = snapshot.encoded, self.state.x
         at = slice(0, min(encoded.size, codec_of(encoded.codec).chunk))
         values = (values_of(x, encoded.part) if encoded.part else x)[at].copy()
@@ -343,8 +343,7 @@ class Initiator:
             raise
         self._is_codec_untried = not values.any()
         if lost > _LOSS_MAX:
-            self.rpc.recorder.warn_of_own_code(
-                "loss",
+            self.rpc.recorder.warn_of_codec(
                 f"your codec '{encoded.codec}' changes the weights by {lost:.0%} of their norm, "
                 "which can ruin training, since it gets whole weights and not updates; to send "
                 "fewer values, set gossip.part with a built-in codec",
