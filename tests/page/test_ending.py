@@ -59,7 +59,7 @@ def test_a_report_from_a_lying_member_runs_nothing_when_it_is_opened(browser, tm
 def test_a_partial_end_says_who_is_missing(browser):
     partial = ended(sites=["n1", "n2"], is_partial=True, shortfall="n3 did not sign it")
     with Node(view(3, progress=partial)) as node, visit(browser, node.url) as page:
-        wait(page, "state", "the run has ended without all sites")
+        wait(page, "state", "the run has ended without all nodes")
         assert page.inner_text("#ending-missing") == "It is partial, since n3 did not sign it."
         assert texts(page, "#members-body [data-key=state]") == ["finished", "finished", "training"]
         assert page.evaluate(CONTRASTS)[1] == []

@@ -43,10 +43,12 @@ def test_the_page_opens_on_the_run_and_has_the_protocol_one_click_away(browser: 
             assert shown in text
         assert not re.search("incarnation|staleness|consensus|own steps", text, re.I)
         result = {"id": "3fa91c0b22de", "sites": ["n1", EVIL], "score": "AUC 0.91", "ago_s": 4.0}
-        run = {"state": "training", "text": "training at 2 sites", "members": 3, "result": result}
+        text = "training at 2 sites; `p2pfl finish` ends it, not `<b>site-1</b>`"
+        run = {"state": "training", "text": text, "members": 3, "result": result}
         node.publish(progress=run, is_keyed=True)
-        wait(page, "progress", "training at 2 sites")
-        assert "signed by 2 sitesAUC 0.91 · model 3fa91c0b22de" in page.text_content("#headline")
+        wait(page, "progress", "training at 2 nodes; p2pfl finish ends it, not `<b>site-1</b>`")
+        assert page.locator("#progress *").all_text_contents() == ["p2pfl finish"]
+        assert "signed by 2 nodesAUC 0.91 · model 3fa91c0b22de" in page.text_content("#headline")
         assert not page.is_visible("#open")
         assert page.locator("img").count() == 0
         page.click("#protocol > summary")
@@ -70,7 +72,7 @@ def test_the_page_of_a_table_compares_each_site_with_itself_alone(browser: Any) 
         result = {"id": "3fa91c0b22de", "sites": ["n1"], "score": "AUC 0.91", "ago_s": 4.0}
         node.publish(progress={"state": "ended", "text": "ended", "members": 1, "result": result})
         wait(page, "ending", "AUC 0.91")
-        wait(page, "headline", "at 1 of 1 site")
+        wait(page, "headline", "at 1 of 1 node")
         assert "AUC" not in page.text_content("#headline"), "the result has one score"
         assert "live model" in page.text_content("#members-note")
 

@@ -30,6 +30,14 @@ export const svg = (tag, ...rest) => filled(document.createElementNS(SVG, tag), 
 // Isolate a name's text direction from its surroundings.
 export const named = (text) => el("bdi", {}, text);
 
+// The parts of a sentence for the terminal, with our commands as code in place of backticks.
+export const withCommands = (text) =>
+  text.split(/`((?:p2pfl|timedatectl) [\w .:=-]+)`/).map((part, at) => (at % 2 ? el("code", {}, part) : part));
+
+export function setSentence(node, text) {
+  if (node.sentence !== text) node.replaceChildren(...withCommands((node.sentence = text)));
+}
+
 // Keyed list rendering: one child per item, created once per `keyOf(item)` and then updated.
 export function setItems(parent, items, keyOf, make, update = () => {}) {
   const before = (parent.kept ??= new Map());

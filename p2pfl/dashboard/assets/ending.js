@@ -4,7 +4,7 @@
 // before that, so that the page can still offer it afterwards.
 
 import { byId, el, named, setText } from "./dom.js";
-import { listed } from "./format.js";
+import { listed, ofNodes } from "./format.js";
 
 // The report comes from a member, who may be byzantine. This policy precedes whatever it holds, so
 // that the saved file can neither run nor load anything.
@@ -19,7 +19,7 @@ export const isStopping = (view) => view?.nodes.find(({ is_self }) => is_self)?.
 // The header's state, title and reason where the node has said why it goes; else null.
 export function farewell(view, is_connected) {
   const why = is_connected ? "" : "this page keeps the node's last figures";
-  if (isPartial(view)) return ["partial", "the run has ended without all sites", why];
+  if (isPartial(view)) return ["partial", "the run has ended without all nodes", why];
   if (hasEnded(view)) return ["ended", "the run has ended", why];
   return !is_connected && isStopping(view) ? ["stopped", "the node has stopped", why] : null;
 }
@@ -45,17 +45,17 @@ export class Ending {
     if (!result) return;
     if (!card.firstChild) card.append(...endingParts());
     card.dataset.kind = isPartial(view) ? "partial" : "complete";
-    setText(byId("ending-title"), isPartial(view) ? "The run has ended without all sites" : "The run has ended");
+    setText(byId("ending-title"), isPartial(view) ? "The run has ended without all nodes" : "The run has ended");
     const model = view.label ? `a model that predicts ${view.label}` : "one model";
     setText(byId("ending-result").firstChild, `The result is ${model}, ${makers(result)}.`);
     byId("ending-missing").hidden = !isPartial(view);
-    setText(byId("ending-missing").firstChild, result.shortfall ? `It is partial, since ${result.shortfall}.` : "It is partial for this site.");
-    setText(byId("ending-score"), result.score ? `${result.score}.` : "");
+    setText(byId("ending-missing").firstChild, result.shortfall ? `It is partial, since ${ofNodes(result.shortfall, view)}.` : "It is partial for this node.");
+    setText(byId("ending-score"), result.score ? `${ofNodes(result.score, view)}.` : "");
     setText(byId("ending-work").firstChild, view.progress.work ? `${view.progress.work}.` : "");
     const has_report = this.report?.model === result.id;
     byId("ending-report").hidden = !has_report;
     if (has_report) byId("ending-report").href = this.report.url;
-    const where = result.sites.includes(view.name) ? "On this node's device" : "At the sites";
+    const where = result.sites.includes(view.name) ? "On this node's device" : "On their devices";
     const commands = view.label ? "p2pfl report, predict and export take" : "p2pfl report and export take";
     setText(byId("ending-use"), `It is model ${result.id}${result.name ? `, kept as ${result.name}` : ""}. ${where}, ${commands} this model.`);
   }

@@ -36,6 +36,12 @@ export const write = {
   clock: known((unix) => new Date(unix * 1000).toLocaleTimeString("en-GB")),
 };
 
+// A run's own sentences say "site" where this page says "node". Names are never changed.
+export function ofNodes(text, { nodes }) {
+  const phrase = /\b(\d+|more|all|the|this|another|no|own) site(?=s?\b(?![-.]\w))/g;
+  return nodes.some(({ name }) => String(name).match(phrase)) ? text : text.replace(phrase, "$1 node");
+}
+
 export const counted = (count, noun) => `${write.count(count)} ${noun}${count === 1 ? "" : "s"}`;
 
 // Names as in "north, south and west"; of many, the first and a count.

@@ -22,7 +22,7 @@ const clamped = (x, low, high) => Math.min(Math.max(x, low), high);
 // nodes, whose radius is `radius`; angles are clockwise from the top.
 export function places(count, width, height) {
   const aside = count > NAMED ? 24 : clamped(width / 7, 24, 96); // for names
-  const [rx, ry] = [width / 2 - aside, height / 2 - 32];
+  const [rx, ry] = [width / 2 - aside, height / 2 - 42];
   const inner = Math.min(rx, ry);
   let best = { free: -1 };
   for (let layers = 1; layers <= LAYERS && best.free < ENOUGH; layers += 1) {

@@ -1,9 +1,9 @@
 // The top of a live page: what is predicted, how the run stands, who takes part, and the score.
 // In a swarm with tables it adds each site's rows and its score alone, from `/v1/data`.
 
-import { byId, el, named, setAttributes, setFacts, setItems, setText } from "./dom.js";
+import { byId, el, named, setAttributes, setFacts, setItems, setSentence, setText } from "./dom.js";
 import { finalOf } from "./ending.js";
-import { counted, isKnown, shortened, write } from "./format.js";
+import { counted, isKnown, ofNodes, shortened, write } from "./format.js";
 import { isMet, stateOf } from "./swarm.js";
 
 const REPORT_EVERY_S = 5;
@@ -48,7 +48,7 @@ export class Overview {
     const is_over = finalOf(view) && this.swarm.stopped_at !== null;
     const { text, epochs, outlook } = view.progress ?? {};
     const run = epochs && outlook ? `${text}; ${outlook}` : text;
-    setText(byId("progress"), is_over ? "" : run || (ACTIVITY[nodes.get(view.node)?.state] ?? ""));
+    setSentence(byId("progress"), is_over ? "" : ofNodes(run || (ACTIVITY[nodes.get(view.node)?.state] ?? ""), view));
     this.purpose();
     this.headline();
   }
@@ -60,7 +60,7 @@ export class Overview {
     const here = swarm.there.filter(({ node }) => sites.includes(node));
     setText(byId("purpose"), "Answers questions with secure sums");
     setText(byId("purpose-more"), "This site sends no model, statistic or score; the sites learn only totals.");
-    setText(byId("progress"), sites.length ? "" : "the sites are making sure who is there");
+    setSentence(byId("progress"), sites.length ? "" : "the sites are making sure who is there");
     setFacts(byId("headline"), !sites.length ? [] : [
       ["sites here", `${write.count(here.length)} of ${write.count(sites.length)}`, "a question needs all"],
       ["open questions", write.count(questions.filter(({ is_open }) => is_open).length)],
@@ -96,7 +96,7 @@ export class Overview {
     const parts = [
       classes && shortened(classes, 160),
       columns.length && `from ${counted(columns.length, "column")}`,
-      rows && `${counted(rows, "row")} at all sites`,
+      rows && `${counted(rows, "row")} at all nodes`,
     ];
     setText(byId("purpose-more"), parts.filter(Boolean).join(" · "));
   }
@@ -115,17 +115,17 @@ export class Overview {
     const [scores, title] = this.scores();
     const compared = scores.filter(({ alone }) => isKnown(alone));
     const is_told = Boolean(finalOf(view)); // by `Ending`
-    const company = is_told ? ["trained by", counted((result.trained_by ?? result.sites).length, "site")] : ["taking part", counted(there.length, "node")];
-    const facts = [[...company, members ? `the run is for ${counted(members, "site")}` : ""]];
+    const company = is_told ? ["trained by", counted((result.trained_by ?? result.sites).length, "node")] : ["taking part", counted(there.length, "node")];
+    const facts = [[...company, members ? `the run is for ${counted(members, "node")}` : ""]];
     const better = compared.filter(({ verdict }) => verdict === "better").length;
     // The result has its own score, and one of the live models beside it would read as a second.
     if (is_told && result.score) {
-      if (compared.length) facts.push([...(better ? ["clearly better together", `at ${better} of ${counted(compared.length, "site")}`] : ["training together", "no clear gain"]), "in training, against each site's model alone"]);
+      if (compared.length) facts.push([...(better ? ["clearly better together", `at ${better} of ${counted(compared.length, "node")}`] : ["training together", "no clear gain"]), "in training, against each node's model alone"]);
     } else if (scores.length) {
       const over = compared.length ? compared : scores;
       const [together, alone] = ["together", "alone"].map((key) => write.ratio(meanOf(over.map((one) => one[key]))));
-      facts.push([`${title} together`, together, `mean of ${counted(over.length, "live model")}, each on its site's held-out rows`]);
-      if (compared.length) facts.push([`${title} alone`, alone, better ? `together is clearly better at ${better} of ${compared.length}` : "no site gains clearly from training together"]);
+      facts.push([`${title} together`, together, `mean of ${counted(over.length, "live model")}, each on its node's held-out rows`]);
+      if (compared.length) facts.push([`${title} alone`, alone, better ? `together is clearly better at ${better} of ${compared.length}` : "no node gains clearly from training together"]);
     } else {
       const [, mean] = overall.at(-1) ?? [];
       const own = nodes.get(view.node);
@@ -133,8 +133,8 @@ export class Overview {
       else facts.push(["score", own?.test || write.ratio(own?.accuracy), view.privacy ? "a private node shows it in its terminal" : "of this node"]);
     }
     if (result && !is_told) {
-      const note = [result.score, `model ${result.id}`, write.ago(result.ago_s)];
-      facts.push(["result so far", `signed by ${counted(result.sites.length, "site")}`, note.filter(Boolean).join(" · ")]);
+      const note = [ofNodes(result.score ?? "", view), `model ${result.id}`, write.ago(result.ago_s)];
+      facts.push(["result so far", `signed by ${counted(result.sites.length, "node")}`, note.filter(Boolean).join(" · ")]);
     }
     setFacts(byId("headline"), facts);
     const commands = view.label ? "p2pfl predict, serve or export" : "p2pfl export";
@@ -165,7 +165,7 @@ export class Overview {
     });
     const notes = [
       met.length > MEMBERS && `And ${write.count(met.length - MEMBERS)} more, listed in the details below.`,
-      scores.length && `${title} of each site's live model, on its held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
+      scores.length && `${title} of each node's live model, on its held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
     ];
     setText(byId("members-note"), notes.filter(Boolean).join(" "));
     byId("no-nodes").hidden = met.length > 1 || swarm.view.is_keyed || Boolean(finalOf(swarm.view));

@@ -1,6 +1,6 @@
 // Text panels: the header, summary figures, one node's details, and event lists.
 
-import { byId, el, named, setFacts, setItems, setText } from "./dom.js";
+import { byId, el, named, setFacts, setItems, setText, withCommands } from "./dom.js";
 import { farewell, hasEnded } from "./ending.js";
 import { counted, isKnown, write } from "./format.js";
 import { STATES, isMet, stateOf } from "./swarm.js";
@@ -127,10 +127,10 @@ export class Panels {
   list(name, events = []) {
     const { run } = this.swarm;
     const make = (event) => {
-      if (typeof event === "string") return el("li", {}, named(event));
+      if (typeof event === "string") return el("li", {}, el("bdi", {}, ...withCommands(event)));
       const { at, node, kind = "", detail = "" } = event;
       const who = node ? [el("strong", {}, named(this.swarm.nameOf(node))), " "] : [];
-      const what = el("p", {}, ...who, el("b", { "data-kind": kind }, kind), kind && detail ? ": " : "", detail);
+      const what = el("p", {}, ...who, el("b", { "data-kind": kind }, kind), kind && detail ? ": " : "", ...withCommands(detail));
       return el("li", { "data-at": at }, el("time", run ? {} : { title: write.clock(at) }), what);
     };
     setItems(byId(name), events, (event) => event.id ?? event, make, (item, { at, until }) => {

@@ -40,6 +40,7 @@ from p2pfl.support.units import count_text
 _BARS = "▁▂▃▄▅▆▇█"
 _CURVE = 32
 _MESSAGES = 4
+_NODES_IN_LINE = 5
 _STYLES = {
     "training": "green",
     "alone": "green",
@@ -179,7 +180,7 @@ def message_line(progress: Progress) -> str:
 def status_line(progress: Progress) -> str:
     """Format the progress in one line; for few nodes, with the accuracy of each."""
     mean, distance = number(progress.mean), _short(progress.distance)
-    if progress.nodes:
+    if 0 < len(progress.nodes) <= _NODES_IN_LINE:
         nodes = "  ".join(f"{one.name} {_brief(one)}" for one in progress.nodes)
         return f"{_when(progress)}  mean {mean}  consensus distance {distance}  {nodes}"
     worst = number(progress.worst_tenth)

@@ -126,6 +126,12 @@ def test_the_screen_leaves_room_for_an_echoed_ctrl_c() -> None:
     assert max(map(len, drawn)) == 58
 
 
+@pytest.mark.parametrize("count", [5, 6, 16])
+def test_a_status_line_fits_a_log(count: int) -> None:
+    nodes = tuple(NodeProgress(f"n{at}", "training", 0.5) for at in range(count))
+    assert len(status_line(Progress(0.5, 30.0, count, 0.5, 0.5, 0.123, 9.0, nodes=nodes))) <= 100
+
+
 def test_the_status_line_shows_figures_and_a_dash_for_unknown_ones() -> None:
     found = "19 up  mean 0.910  worst tenth 0.850  consensus distance 0.123  cycles 41.5"
     assert status_line(HALF) == f" 50 %  t= 30.0 s  {found}"
