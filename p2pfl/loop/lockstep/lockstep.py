@@ -34,7 +34,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
 from p2pfl.loop.protocol import Checked, CloseCause
-from p2pfl.node.config_checks import idle_without_epochs
+from p2pfl.node.config_checks import idle_warnings, idle_without_epochs
 from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
 
@@ -125,7 +125,9 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
             raise ConfigError(f"join: members= {text}")
     if config.train.weighting != "equal" and not config.train.is_auto("weighting"):
         log.warning("train.weighting does nothing in lockstep, where all members count equally")
-    for warning in idle_without_epochs(config):
+    of_gossip = "preset gossip.partner_rule gossip.mixing_rule gossip.staleness_rule"
+    idle = idle_warnings(config, [(of_gossip, "in lockstep")])
+    for warning in (*idle, *idle_without_epochs(config)):
         log.warning("%s", warning)
     return config.model_copy(update={"stop": stop.model_copy(update={"members": share.members})})
 
