@@ -119,7 +119,8 @@ class Initiator:
     def __post_init__(self) -> None:
         self._line = SlowLine(self.rpc)
         codec = CODECS.get(self.config.gossip.codec)
-        self._is_codec_untried = codec is not None and not is_built_in(codec.encode)
+        functions = (codec.encode, codec.decode, codec.finite) if codec else ()
+        self._is_codec_untried = not all(map(is_built_in, functions))
 
     def neighbours(self) -> tuple[str, ...]:
         """See `Partners`."""

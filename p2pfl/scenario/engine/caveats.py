@@ -16,6 +16,8 @@ from p2pfl.scenario.load import common_config, dump, topology_rule, topology_rul
 from p2pfl.scenario.spec import CLINICS, MODELLED, Faults, Scenario
 from p2pfl.scenario.trace import Trace
 
+_EXCHANGED_MIN = 0.8
+
 
 def caveats(scenario: Scenario) -> list[str]:
     """The notes that are known before the run.
@@ -53,6 +55,10 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
         known = ", ".join(trace.metrics) or "none"
         yield f"expect.metrics.{name}: the {source}'s metrics are {known}"
     yield from idle_warnings(scenario.node, _idle_node_keys(trace))
+    if scenario.node.preset == "ad-psgd" and trace.steps and not trace.has_ended:
+        share = len(trace.exchanges) * scenario.node.train.steps_max / trace.steps
+        if share < _EXCHANGED_MIN:
+            yield f"ad-psgd has made only {share:.0%} of its exchanges, since steps never wait"
     if trace.engine != "virtual":
         if scenario.lean:
             yield "lean does nothing with real processes"
@@ -140,7 +146,8 @@ def _of_topology(scenario: Scenario) -> Iterator[str]:
                 "a cycle; gossip.exchanges_per_cycle sets how many"
             )
     if not gossip.is_auto("exchanges_per_cycle"):
-        if (rule.draws or 0) > exchanges:
+        is_asked = scenario.node.preset == "default" or "topology" in scenario.model_fields_set
+        if (rule.draws or 0) > exchanges and is_asked:
             yield f"{rule.text} and gossip.exchanges_per_cycle = {exchanges}: the lower holds"
     elif rule.name == "full" and scenario.nodes - 1 > exchanges:
         yield (
