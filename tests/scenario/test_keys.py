@@ -39,6 +39,7 @@ CHANGES = {
     DATA: """
         task.partition=iid task.partition=dirichlet:0.1:min=350 task.minimum=350 task.no_data=n1
         task.batch_size=3 measure.alone=true measure.pooled=true measure.fedavg=true
+        measure.model=own
     """,
     f"{DATA} measure.fedavg=true measure.fedavg_steps=4": "measure.fedprox_mu=9",
     f"{DATA} measure.fedavg=true": "measure.fedavg_steps=50",
@@ -73,7 +74,7 @@ NODE_CHANGES = {
         gossip.mixing_weight=0.1 gossip.catch_up_ratio=0.99 limits.max_peers=1
         limits.requests_per_peer_per_s=1 limits.reply_cache_bytes=0 status.enabled=true
         membership.rumours_per_message=1 membership.retransmit_mult=0.1 throttle.data_plan=3MB/day
-        stop.cycles=2 stop.minutes=0.005 stop.members=4
+        stop.cycles=2 stop.minutes=0.005 stop.members=4 preset=ad-psgd
     """,
     RESTART: "checkpoint_every_s=0.1",
     f"{RESTART} checkpoint_every_s=0.1": "checkpoint_bytes_per_day=1e3",
@@ -104,6 +105,7 @@ NODE_CHANGES = {
 NODE_TOLD = {
     "": """
         swarm=a node.name=a node.topology=ring gossip.mixing_rule=none gossip.missed_cycles=1
+        gossip.partner_rule=none
         train.share_moments=true train.weighting=sqrt limits.connections=1 limits.idle_timeout_s=1
         throttle.quiet_hours=['22:00-07:00'] throttle.only_on_ac=true repair_topology=false
         throttle.only_when_load_below=0.5 privacy.directory=a stop.target_accuracy=0.5
