@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable
 from functools import wraps
 from numbers import Real
 from os.path import realpath, sep
-from pathlib import Path
 from typing import Any, ParamSpec, TypeVar
 
 from p2pfl.errors import ConfigError, RuleError, is_out_of_memory
@@ -20,7 +19,7 @@ from p2pfl.errors import ConfigError, RuleError, is_out_of_memory
 T = TypeVar("T")
 P = ParamSpec("P")
 
-_PACKAGE = f"{Path(__file__).parents[1]}{sep}"
+_PACKAGE = __file__.rpartition("support")[0]
 
 
 class Registry(dict[str, T]):
@@ -132,7 +131,7 @@ def _what_happened(error: Exception, function: Callable[..., object]) -> str:
     file, _ = _definition(function) or ("", "")
     frames = traceback.extract_tb(error.__traceback__)
     lines = [frame.lineno for frame in frames if realpath(frame.filename) == file]
-    place = f" in {Path(file).name}, line {lines[-1]}" if lines else ""
+    place = f" in {file.rpartition(sep)[2]}, line {lines[-1]}" if lines else ""
     return f"raised {type(error).__name__}{place}: {error}".removesuffix(": ")
 
 

@@ -119,6 +119,7 @@ class Initiator:
     def __post_init__(self) -> None:
         self._line = SlowLine(self.rpc)
         codec = CODECS.get(self.config.gossip.codec)
+        functions: tuple[Callable[..., object], ...]
         functions = (codec.encode, codec.decode, codec.finite) if codec else ()
         self._is_codec_untried = not all(map(is_built_in, functions))
 
