@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,8 @@ from p2pfl.core.codecs import codecs
 from p2pfl.core.exchange import staleness_rules, weighting
 from p2pfl.core.replication.kinds import KINDS
 from p2pfl.core.topology_analysis import adjacency, diameter, ids
-from p2pfl.scenario.spec import FAULTS
+from p2pfl.node.exchange import partners
+from p2pfl.scenario.spec import FAULTS, Scenario
 from p2pfl.sim import attacks
 from tests.docs.playing import Session
 from tests.docs.reading import ROOT, Cell, blocks, steps
@@ -29,6 +31,7 @@ REGISTRIES: tuple[dict[str, Any], ...] = (
     topology.RULES,
     weighting.RULES,
     staleness_rules.RULES,
+    partners.RULES,
     codecs.CODECS,
     attacks.ATTACKS,
     FAULTS,
@@ -117,11 +120,27 @@ def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero(
     assert norms[1] < 0.8 * norms[0]
 
 
+@pytest.mark.slow
+def test_gradient_tracking_reaches_the_common_optimum_at_a_constant_rate(
+    examples: dict[str, Any],
+) -> None:
+    rng = np.random.default_rng(0)
+    data = rng.standard_normal((60, 3), np.float32), rng.standard_normal(60, np.float32)
+    task = SimpleNamespace(
+        model=dict, train_data=data, test_data=data, learner=examples["Tracking"]
+    )
+    scenario = Scenario(nodes=3, task=task, node={"preset": "ad-psgd"}, duration={"seconds": 1.2})
+    trace = scenario.run().trace
+    assert trace.distance[-1] < 1e-3
+    assert trace.models["n1"]["w"] == pytest.approx(np.linalg.lstsq(*data, rcond=None)[0], abs=1e-3)
+
+
 @virtual
 async def test_registering_the_codec_and_the_mixing_rule_is_enough_to_use_them(
     swarm: Swarm,
 ) -> None:
     gossip = {"codec": "bfloat16", "mixing_rule": "by-degree", "staleness_rule": "halving"}
+    gossip["partner_rule"] = "in-turn"
     for name in ("a1", "b2"):
         node = swarm.start(name, Quadratic(np.ones(9, np.float32)), gossip=gossip)
     await asyncio.sleep(5)
