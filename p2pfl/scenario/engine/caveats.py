@@ -33,12 +33,6 @@ def caveats(scenario: Scenario) -> list[str]:
         if key in values.get(table, ())
     ]
     notes += overruled(common_config(scenario))
-    has_choice = scenario.program is None and scenario.task.name not in MODELLED
-    if has_choice and scenario.node.preset != "default" and scenario.measure.model == "served":
-        notes.append(
-            "the scores are of each node's estimate of the mean, which is no part of "
-            f'{scenario.node.preset}; measure.model = "own" scores the models themselves'
-        )
     return [*notes, *_of_events(scenario), *_of_topology(scenario), *_of_churn_trace(scenario)]
 
 
@@ -55,15 +49,29 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
         known = ", ".join(trace.metrics) or "none"
         yield f"expect.metrics.{name}: the {source}'s metrics are {known}"
     yield from idle_warnings(scenario.node, _idle_node_keys(trace))
-    if scenario.node.preset == "ad-psgd" and trace.steps and not trace.has_ended:
-        share = len(trace.exchanges) * scenario.node.train.steps_max / trace.steps
-        if share < _EXCHANGED_MIN:
-            yield f"ad-psgd has made only {share:.0%} of its exchanges, since steps never wait"
+    yield from _of_comparison(trace)
     if trace.engine != "virtual":
         if scenario.lean:
             yield "lean does nothing with real processes"
         if "jitter" in dump(scenario).get("compute", ()):
             yield "compute.jitter does nothing with real processes"
+
+
+def _of_comparison(trace: Trace) -> Iterator[str]:
+    """Yield what would make a comparison of methods mislead."""
+    scenario, node = trace.scenario, trace.scenario.node
+    is_own = scenario.measure.model == "own"
+    if any(member.epochs for member in trace.members.values()):
+        if is_own:
+            yield "measure.model is meant for gossip; a run by epochs ends with one common model"
+    elif node.preset == "ad-psgd" and trace.steps:
+        if (share := len(trace.exchanges) * node.train.steps_max / trace.steps) < _EXCHANGED_MIN:
+            yield f"ad-psgd has made only {share:.0%} of its exchanges, since steps never wait"
+        if not (is_own or scenario.program or scenario.task.name in MODELLED):
+            yield (
+                "the scores are of each node's estimate of the mean, which is no part of ad-psgd; "
+                'measure.model = "own" scores the models themselves'
+            )
 
 
 def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
