@@ -1,0 +1,129 @@
+"""Default gossip against AD-PSGD and FedAvg, on a ring and an exponential graph.
+
+Ten simulated nodes have two classes of Fashion-MNIST (14 x 14) each. They train for 3 s with plain
+SGD at a constant rate, in steps of 5 ms on 16 samples. Each row doubles or halves its rate until
+that gains nothing on the tuning seed, and is then run on three other seeds.
+
+    own      accuracy of the nodes' own models, or of FedAvg's, over the last tenth of the run
+    served   accuracy of the models that the nodes hand out at the end
+
+The parts are `shallow` and `deep`. They need Debian's dataset-fashion-mnist.
+"""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Callable
+from functools import cache, partial
+from statistics import fmean
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import numpy as np
+from _race.course import DEBIAN_DATA
+from _shared.report import progress, run_parts, spread
+from _shared.results import resumable
+
+from p2pfl import Scenario
+from p2pfl.learning.numpy_learner import MLP
+from p2pfl.learning.simulated.batched import TEST_ROWS
+from p2pfl.scenario.play import play
+
+NODES, SECONDS = 10, 3
+TUNING_SEED, SEEDS = 0, (1221, 1222, 1223)
+LOCAL_STEPS = 10
+"""So many steps for each exchange or round give the bytes of default gossip."""
+METHODS: dict[str, dict[str, Any]] = {
+    "default": {},
+    "AD-PSGD": {"preset": "ad-psgd"},
+    "AD-PSGD, equal bytes": {"preset": "ad-psgd", "train": {"steps_max": LOCAL_STEPS}},
+}
+FEDAVG = "FedAvg, equal bytes"
+
+
+class Outcome(NamedTuple):
+    """Accuracies in per cent, and the steps and the megabytes for each node."""
+
+    own: float
+    served: float
+    steps: float
+    megabytes: float
+
+
+@cache
+def fashion(split: str) -> tuple[np.ndarray, np.ndarray]:
+    def read(name: str, offset: int) -> np.ndarray:
+        raw = gzip.decompress((DEBIAN_DATA / f"{split}-{name}-ubyte.gz").read_bytes())
+        return np.frombuffer(raw, np.uint8, offset=offset)
+
+    x = read("images-idx3", 16).reshape(-1, 14, 2, 14, 2).mean(axis=(2, 4), dtype=np.float32)
+    return (x.reshape(-1, 196) - 73) / 85, read("labels-idx1", 8).astype(np.int64)
+
+
+@cache
+def run(model: MLP, method: str, topology: str, seed: int, rate: float) -> Outcome:
+    """FedAvg takes the steps of a swarm without momentum, which bears the same rates."""
+    progress(f"{method}, {topology}, seed {seed}, rate {rate:g}")
+    x, y = (values[:TEST_ROWS] for values in fashion("t10k"))
+    task = SimpleNamespace(model=model, train_data=fashion("train"), test_data=(x, y))
+    server = {"fedavg": True, "fedavg_steps": LOCAL_STEPS} if method == FEDAVG else {}
+    scenario = Scenario(
+        nodes=NODES,
+        seed=seed,
+        topology=topology,
+        task={"name": task, "partition": "classes:2", "learning_rate": rate},
+        node=METHODS["AD-PSGD, equal bytes" if server else method],
+        duration={"seconds": SECONDS},
+        measure={"model": "own", "samples": 20, **server},
+    )
+    trace = play(scenario)
+    late, steps = trace.times > 0.89 * SECONDS, trace.steps / NODES
+    if server:
+        curve = 100 * np.nan_to_num(trace.baselines["fedavg"])
+        sent = 2 * 4 * model.layout.size * steps / LOCAL_STEPS
+        return Outcome(curve[late].mean(), curve[-1], steps, sent / 1e6)
+    with np.errstate(all="ignore"):  # the search tries rates that diverge
+        served = np.mean([model.outputs(one, x).argmax(1) == y for one in trace.models.values()])
+    own = np.nan_to_num(trace.accuracy[late]).mean()
+    return Outcome(100 * own, 100 * served, steps, trace.sent[-1].mean() / 1e6)
+
+
+def best_rate(outcome: Callable[[float], Outcome], rate: float) -> float:
+    """Return a rate whose own models are no worse than those of its half and its double."""
+    while (best := max(rate, rate / 2, rate * 2, key=lambda one: outcome(one).own)) != rate:
+        rate = best
+    return rate
+
+
+def row(model: MLP, method: str, topology: str) -> dict[str, Any]:
+    first = 0.00625 if method == "default" else 0.05  # its momentum lengthens the steps
+    rate = best_rate(partial(run, model, method, topology, TUNING_SEED), first)
+    outcomes = [run(model, method, topology, seed, rate) for seed in SEEDS]
+    own, served, steps, megabytes = zip(*outcomes, strict=True)
+    return {
+        "method": method,
+        "graph": "server" if method == FEDAVG else topology,
+        "rate": rate,
+        "own": spread(own),
+        "served": spread(served),
+        "steps": round(fmean(steps)),
+        "MB a node": fmean(megabytes),
+    }
+
+
+def compare(model: MLP) -> list[dict[str, Any]]:
+    rows = [row(model, method, graph) for graph in ("ring", "exponential") for method in METHODS]
+    return [*rows, row(model, FEDAVG, "exponential")]
+
+
+def shallow() -> list[dict[str, Any]]:
+    return compare(MLP(196, 64, 10))
+
+
+def deep() -> list[dict[str, Any]]:
+    return compare(MLP(196, 64, 64, 64, 64, 10))
+
+
+if __name__ == "__main__":
+    with resumable():
+        run_parts(__doc__, [shallow, deep], ["numpy"])
