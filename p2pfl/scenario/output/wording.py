@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from p2pfl.core.topology import EDGES
+from p2pfl.lan.topology_files import is_topology_file
 from p2pfl.scenario.checks import baseline_series, figures
 from p2pfl.scenario.spec import MODELLED, Bound, Scenario
 from p2pfl.scenario.spec.measures import BASELINES, METRIC, Measure
@@ -54,7 +55,10 @@ def title(name: str) -> str:
 
 def topology_name(scenario: Scenario) -> str:
     """Name the topology for a title, without a file's folder or a list of links."""
-    return "edges" if scenario.topology.startswith(EDGES) else Path(scenario.topology).name
+    text = scenario.topology
+    if text.startswith(EDGES):
+        return "edges"
+    return Path(text).name if is_topology_file(text) else text
 
 
 def scored_models(scenarios: Iterable[Scenario]) -> str:
