@@ -16,11 +16,11 @@ from typing import Final
 from p2pfl.core import events
 from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.exchange.mixing import MixResult
-from p2pfl.core.exchange.staleness_rules import RuleError
-from p2pfl.core.limits import smoothed
+from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.wire.messages import Body, payload_of
-from p2pfl.errors import ConfigError, OutOfMemoryError, lack_of_memory
+from p2pfl.errors import ConfigError, OutOfMemoryError, RuleError, lack_of_memory
 from p2pfl.ports import Clock, Journal
+from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +30,10 @@ BUG: Final = "bug"
 _BUG_SHOWN = 200
 _REASONS = 32
 """Distinct reasons counted per peer; the text of a `WireError` contains peer input."""
+
+_RULE_FAILURES = 3
+"""So many failures of a user's rule stop a node that has never mixed. One that has mixed goes on,
+or a peer could stop it with values that the rule does not expect."""
 
 _MIN_TIMEOUTS = 3
 """Timeouts without any success that indicate a persistent problem."""
@@ -100,6 +104,8 @@ class Recorder:
         counters: totals since the node started.
         failing_s: for how long every exchange has failed, as of the latest one.
         lack_of_memory, rule_error: has made an exchange fail, for which the node stops.
+        warnings: the latest about the user's rules and codec, by subject.
+        last_mixes: the time and the distance of each peer's last exchange; None keeps none.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
@@ -108,6 +114,8 @@ class Recorder:
         self._failing_since = math.inf
         self.lack_of_memory: OutOfMemoryError | None = None
         self.rule_error: RuleError | None = None
+        self.last_mixes: dict[str, tuple[float, float]] | None = None
+        self.warnings: dict[str, str] = {}
         self._journal = journal
         self._clock = clock
 
@@ -137,14 +145,29 @@ class Recorder:
             self.lack_of_memory = lack
             return
         if isinstance(error, RuleError):
-            self.rule_error = error
-        if isinstance(error, ConfigError):  # a rule that the user has registered
+            self.rule_failed(error)
+            counters = self.counters
+            has_mixed = any(counters.staleness_counts) or counters.initiator[Outcome.SWAP]
+            if error.is_fatal or (counters.faults["rule"] >= _RULE_FAILURES and not has_mixed):
+                self.rule_error = error
+            return
+        if isinstance(error, ConfigError):
             log.error("%s", error)
         else:
             log.error(
                 "unexpected exception in %s; please report this p2pfl bug", where, exc_info=error
             )
         self.fault(BUG, f"{where}: {type(error).__name__}: {error}"[:_BUG_SHOWN])
+
+    def rule_failed(self, error: RuleError) -> None:
+        """Count and show the failure of a user's function; call it from the `except` block."""
+        self.warnings["failure"] = text = printable(str(error))
+        self.fault("rule", text)
+
+    def warn_of_codec(self, text: str) -> None:
+        """Log a warning, and show it in the status."""
+        self.warnings["codec"] = text
+        log.warning("%s", text)
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:
         """Record membership changes."""
@@ -168,6 +191,9 @@ class Recorder:
         delay = mixed.staleness if outcome == Outcome.FLOW else 0.0
         self.counters.exchange(role, outcome, delay, distance)
         now = self._clock()
+        if self.last_mixes is not None and outcome in ACCEPTED:
+            mix = now, math.inf if distance is None else distance
+            put_bounded(self.last_mixes, peer, mix, self.counters.limit)
         self._failing_since = math.inf if outcome in ACCEPTED else min(self._failing_since, now)
         self.failing_s = max(now - self._failing_since, 0.0)
         taken, given = payload_of(received), payload_of(sent)

@@ -16,6 +16,8 @@ from p2pfl.scenario.load import common_config, dump, topology_rule, topology_rul
 from p2pfl.scenario.spec import CLINICS, MODELLED, Faults, Scenario
 from p2pfl.scenario.trace import Trace
 
+_EXCHANGED_MIN = 0.8
+
 
 def caveats(scenario: Scenario) -> list[str]:
     """The notes that are known before the run.
@@ -47,11 +49,29 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
         known = ", ".join(trace.metrics) or "none"
         yield f"expect.metrics.{name}: the {source}'s metrics are {known}"
     yield from idle_warnings(scenario.node, _idle_node_keys(trace))
+    yield from _of_comparison(trace)
     if trace.engine != "virtual":
         if scenario.lean:
             yield "lean does nothing with real processes"
         if "jitter" in dump(scenario).get("compute", ()):
             yield "compute.jitter does nothing with real processes"
+
+
+def _of_comparison(trace: Trace) -> Iterator[str]:
+    """Yield what would make a comparison of methods mislead."""
+    scenario, node = trace.scenario, trace.scenario.node
+    is_own = scenario.measure.model == "own"
+    if any(member.epochs for member in trace.members.values()):
+        if is_own:
+            yield "measure.model is meant for gossip; a run by epochs ends with one common model"
+    elif node.preset == "ad-psgd" and trace.steps:
+        if (share := len(trace.exchanges) * node.train.steps_max / trace.steps) < _EXCHANGED_MIN:
+            yield f"ad-psgd has made only {share:.0%} of its exchanges, since steps never wait"
+        if not (is_own or scenario.program or scenario.task.name in MODELLED):
+            yield (
+                "the scores are of each node's estimate of the mean, which is no part of ad-psgd; "
+                'measure.model = "own" scores the models themselves'
+            )
 
 
 def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
@@ -60,6 +80,7 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     if task.name in MODELLED:
         rate = "learning_rate" if task.name == "averaging" else ""
         yield "task", f"partition minimum batch_size {rate}", f"for the task {task.name}"
+        yield "measure", "model", f"for the task {task.name}"
     else:
         yield "task", "size spread", "for a task with data"
     if task.tables or task.split_by or task.name == CLINICS:
@@ -133,7 +154,8 @@ def _of_topology(scenario: Scenario) -> Iterator[str]:
                 "a cycle; gossip.exchanges_per_cycle sets how many"
             )
     if not gossip.is_auto("exchanges_per_cycle"):
-        if (rule.draws or 0) > exchanges:
+        is_asked = scenario.node.preset == "default" or "topology" in scenario.model_fields_set
+        if (rule.draws or 0) > exchanges and is_asked:
             yield f"{rule.text} and gossip.exchanges_per_cycle = {exchanges}: the lower holds"
     elif rule.name == "full" and scenario.nodes - 1 > exchanges:
         yield (

@@ -214,7 +214,7 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:
     by_wording: dict[str, list[str]] = {}
     for summary in summaries:
-        for note in summary.get("notes", ()):
+        for note in (*summary.get("notes", ()), *summary.get("warnings", ())):
             by_wording.setdefault(re.sub(r"[-\d.,]+", "", note), []).append(note)
     return [f"{one[0]}{' (and the like)' * (len(set(one)) > 1)}" for one in by_wording.values()]
 
@@ -423,7 +423,8 @@ def draw(sweep: Sweep, found: Sequence[Row], path: Path) -> None:
     n = len(sweep.seeds)
     words = f"{count_text(n, 'seed')}: means with 95 % confidence intervals, faint dots are runs"
     title = f"p2pfl sweep: {sweep.name}, {words}"
-    figure.suptitle(title, x=0.012, ha="left", fontsize=10)
+    scored = wording.scored_models(cell.scenario for cell in sweep.cells)
+    figure.suptitle(f"{title}\n{scored}", wrap=True, x=0.012, ha="left", fontsize=10)
     figure.savefig(path)
 
 
