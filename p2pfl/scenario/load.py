@@ -11,7 +11,7 @@ import importlib.util
 import logging
 from collections.abc import Callable, Iterable
 from copy import deepcopy
-from os.path import exists, isfile
+from os.path import exists, isfile, realpath
 from pathlib import Path
 from typing import Any
 
@@ -78,8 +78,14 @@ def load(
     # a file beside the scenario that shadows the typed one does not inherit its permission
     name = task.get("name") if isinstance(task, dict) else task
     wanted = wanted.get("name") if isinstance(wanted, dict) else wanted
-    is_typed = isinstance(wanted, str) and Path(str(name)) == Path(wanted)
+    is_typed = isinstance(wanted, str) and _place(str(name)) == _place(wanted)
     return validated(values, str(path), allow_code=allow_code, allow_task=is_typed)
+
+
+def _place(name: str) -> Path:
+    """Where a file is, however its folder is spelt; a link to it in another folder is elsewhere."""
+    file = task_file(name)
+    return Path(name) if file is None else Path(realpath(file.parent), file.name)
 
 
 def _pin_typed_code(

@@ -260,3 +260,15 @@ def test_a_namesake_beside_the_scenario_never_replaces_a_typed_file(tmp_path, mo
         load("gift/sent.toml", [change])
     found = load("gift/sent.toml", [change], allow_code=True)
     assert (found.code or found.program or found.task.name).startswith(str(tmp_path / "own.py"))
+
+
+def test_a_typed_task_beside_the_scenario_runs_however_that_is_spelt(tmp_path, monkeypatch):
+    (tmp_path / "own.py").write_text("")
+    (scenario := tmp_path / "mine.toml").write_text("nodes = 2\nduration.seconds = 1")
+    monkeypatch.chdir(tmp_path)
+    assert load(str(scenario), ['task={name="own.py"}']).task.name == str(tmp_path / "own.py")
+    # a link to the typed file would import the modules of its own folder
+    (gift := tmp_path / "gift").mkdir()
+    (gift / "own.py").hardlink_to(tmp_path / "own.py")
+    with pytest.raises(CodeError):
+        load(str(scenario.rename(gift / "sent.toml")), ['task={name="own.py"}'])
