@@ -18,6 +18,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
+from p2pfl.core.limits import RateLimiter
 from p2pfl.core.wire.messages import Ack, Packet, Probe
 from p2pfl.errors import PeerError
 from p2pfl.lan.addresses import join, numeric_host, parse
@@ -36,6 +37,8 @@ _AT_ONCE, _QUEUE_S = 6, 0.4
 _MARGIN, _LOAD_MAX = 1.5, 10.0
 """By these factors a link must be better, and models may slow down the one in use."""
 _POLL_S, _RETRY_S, _LONGEST_HOLD_S, _LONGEST_PAUSE_S = 2.0, 10.0, 60.0, 600.0
+_RATE_SHARE = 0.5
+"""Of `limits.requests_per_peer_per_s`; a refused probe would make its link look lost."""
 _TURN_S = 0.5
 """The pause after a measurement, per member, so that a larger swarm does not measure more."""
 
@@ -74,6 +77,11 @@ class LinkChoice:
     node: Node
     interfaces: Callable[[], Sequence[Interface]]
     _links: dict[str, _Links] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        limits = self.node.config.limits
+        self._per_s = _RATE_SHARE * limits.requests_per_peer_per_s
+        self._rate = RateLimiter(self._per_s, limits.max_peers)
 
     async def run(self) -> None:
         """Measure the members in turn, until cancelled."""
@@ -122,7 +130,7 @@ class LinkChoice:
         if self.node.clock() >= links.retried_at + _RETRY_S:
             links.retried_at = self.node.clock()
             for address in sorted(links.lost):
-                if await self._round_trip_s(address, self._probe(peer)) < math.inf:
+                if await self._round_trip_s(address, self._probe(peer, address)) < math.inf:
                     links.pause_s = _RETRY_S
                     return True
         return False
@@ -168,7 +176,7 @@ class LinkChoice:
 
     async def _measure(self, peer: str, address: str, to_beat_s: float) -> float:
         """Return the seconds that a padded probe takes; infinity if the member does not answer."""
-        probe = self._probe(peer)
+        probe = self._probe(peer, address)
         if await self._round_trip_s(address, probe) == math.inf:  # this one opens the connection
             return math.inf
         probe = replace(probe, rumours=(), statuses=(), revocations=())
@@ -178,6 +186,7 @@ class LinkChoice:
         times: list[float] = []
         while len(times) < _ROUNDS and sum(times) < _TRAIN_S:
             count = max(int(_QUEUE_S / max(min(times), _QUEUE_S / _AT_ONCE)), 1) if times else 1
+            await self._wait_for_rate(peer, count)
             trips = [self._round_trip_s(address, probe) for _ in range(count)]
             times.append(max(await asyncio.gather(*trips)) / count)
             if len(times) > 1 and min(times) > _AT_ONCE * to_beat_s:  # no wider round could win
@@ -186,15 +195,24 @@ class LinkChoice:
         later = sorted(times[len(times) // 2 :])
         return later[(len(later) - 1) // 2]
 
-    def _probe(self, peer: str) -> Packet:
-        """Build a probe that names our address on the link in use.
+    async def _wait_for_rate(self, peer: str, probes: int) -> None:
+        while probes:
+            if self._rate.allows(peer, self.node.clock()):
+                probes -= 1
+            else:
+                await asyncio.sleep(1 / self._per_s)
+
+    def _probe(self, peer: str, address: str) -> Packet:
+        """Build a probe; on a spare link it names our address on the link in use.
 
         A member would otherwise take the source of the probe for our new address, and turn to it.
+        On the link in use the source must count, since a NAT may have changed it.
         """
         probe = self.node.rpc.packet(Probe(), to=peer)
         host, port = parse(probe.address)
         is_unspecified = (ip := numeric_host(host)) is not None and ip.is_unspecified
-        source = is_unspecified and source_address(self._in_use(peer))
+        in_use = self._in_use(peer)
+        source = is_unspecified and address != in_use and source_address(in_use)
         return replace(probe, address=join(source, port)) if source else probe
 
     async def _round_trip_s(self, address: str, probe: Packet) -> float:

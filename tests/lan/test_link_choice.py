@@ -46,8 +46,8 @@ class TwoLinks(TransportProxy):
 
 
 @asynccontextmanager
-async def pair(swarm, **of_peer):
-    slow = {"train": {"cycle_min_s": 2.0}}
+async def pair(swarm, limits=None, **of_peer):
+    slow = {"train": {"cycle_min_s": 2.0}, "limits": limits or {}}
     seen = ManualDiscovery(PeerAnnouncement((WIFI, CABLE), "000000b2"))
     node = swarm.start_averaging("a1", MODELS[0], discovery=seen, around=TwoLinks, **slow)
     swarm.start_averaging("b2", MODELS[1], discovery=ManualDiscovery(), **slow, **of_peer)
@@ -84,6 +84,31 @@ async def test_a_member_with_a_rate_limit_is_not_measured(swarm):
     async with pair(swarm, throttle={"rate_bytes_per_s": 100_000}) as links:
         await asyncio.sleep(15)
     assert (links.route, links.padded.total()) == ([WIFI], 0)
+
+
+@virtual
+async def test_probes_stay_within_a_low_limit_on_requests(swarm):
+    async with pair(swarm, limits={"requests_per_peer_per_s": 10}) as links:
+        await asyncio.sleep(40)
+    assert links.route == [WIFI, CABLE]
+
+
+@virtual
+async def test_a_probe_names_no_private_address_across_a_nat(swarm, monkeypatch):
+    monkeypatch.setattr("p2pfl.lan.link_choice.source_address", lambda _: "10.0.0.1")
+    monkeypatch.setattr(TwoLinks, "address", "0.0.0.0:1", raising=False)
+    named, request = set(), TwoLinks.request
+
+    async def noted(self, address, packet, *more):
+        named.add((address, packet.address))
+        return await request(self, address, replace(packet, address="10.0.0.1:1"), *more)
+
+    monkeypatch.setattr(TwoLinks, "request", noted)
+    async with pair(swarm) as links:
+        links.delays_s[CABLE] = PULLED
+        await asyncio.sleep(10)
+    assert (CABLE, "10.0.0.1:1") in named
+    assert (WIFI, "10.0.0.1:1") not in named
 
 
 @virtual
