@@ -69,10 +69,16 @@ class CodeError(ConfigError):
 
 
 class RuleError(ConfigError):
-    """A function that the user has registered has raised, or has returned something unusable."""
+    """A function that the user has registered has raised, or has returned something unusable.
 
-    is_fatal = True
-    """Whether a real node stops at once; otherwise it has lost one exchange."""
+    Attributes:
+        is_fatal: a real node stops. Otherwise it loses one exchange, so that a peer cannot stop it
+            with values that the function does not expect.
+    """
+
+    def __init__(self, *args: object, is_fatal: bool = True) -> None:
+        super().__init__(*args)
+        self.is_fatal = is_fatal
 
 
 class StateError(ConfigError):

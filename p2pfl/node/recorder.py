@@ -31,10 +31,6 @@ _BUG_SHOWN = 200
 _REASONS = 32
 """Distinct reasons counted per peer; the text of a `WireError` contains peer input."""
 
-_RULE_FAILURES = 3
-"""So many failures of a user's rule stop a node that has never mixed. One that has mixed goes on,
-or a peer could stop it with values that the rule does not expect."""
-
 _MIN_TIMEOUTS = 3
 """Timeouts without any success that indicate a persistent problem."""
 
@@ -146,9 +142,7 @@ class Recorder:
             return
         if isinstance(error, RuleError):
             self.rule_failed(error)
-            counters = self.counters
-            has_mixed = any(counters.staleness_counts) or counters.initiator[Outcome.SWAP]
-            if error.is_fatal or (counters.faults["rule"] >= _RULE_FAILURES and not has_mixed):
+            if error.is_fatal:
                 self.rule_error = error
             return
         if isinstance(error, ConfigError):

@@ -107,9 +107,8 @@ def guarded(
         except Exception as error:
             if is_out_of_memory(error):
                 raise
-            failure = RuleError(f"your {what} {_what_happened(error, function)}")
-            failure.is_fatal = is_fatal
-            raise failure from error
+            text = f"your {what} {_what_happened(error, function)}"
+            raise RuleError(text, is_fatal=is_fatal) from error
 
     return call
 

@@ -91,7 +91,7 @@ def test_a_rule_in_a_file_that_p2pfl_runs_is_the_users(tmp_path):
 
 @pytest.mark.parametrize("has_mixed", [False, True])
 @virtual
-async def test_a_failing_mixing_rule_shows_and_stops_a_node_that_never_mixed(swarm, has_mixed):
+async def test_a_failing_mixing_rule_shows_and_stops_no_node(swarm, has_mixed):
     """The simulated network ends a run at any exception, so the failures are recorded here."""
     for name in ("a1", "b2")[: 1 + has_mixed]:
         node = swarm.start(name, Quadratic(np.ones(9, np.float32)))
@@ -99,12 +99,18 @@ async def test_a_failing_mixing_rule_shows_and_stops_a_node_that_never_mixed(swa
     with pytest.raises(RuleError) as raised:
         weighting.MixingRule("own", lambda meeting: 1 / 0).weight(None)
     for _ in range(3):
-        assert node.recorder.rule_error is None
         node.recorder.bug("a reply", raised.value)
     status = describe(node)
     assert (status["faults"], status["warnings"]) == ({"rule": 3}, [str(raised.value)])
-    assert (node.recorder.rule_error is None) == has_mixed
-    node.recorder.rule_error = None  # the fixture fails if a node dies
+    assert node.recorder.rule_error is None
+
+
+@pytest.mark.parametrize("decode", [lambda *_: 1 / 0, lambda *_: 0.0])
+def test_a_codec_that_fails_its_first_trial_would_stop_no_real_node(decode):
+    codec("decode")(decode)
+    with pytest.raises(RuleError) as raised:
+        small(**gossip("codec")).run()
+    assert not raised.value.is_fatal
 
 
 @pytest.mark.parametrize("part", [1, 0.5])

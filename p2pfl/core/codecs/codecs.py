@@ -108,12 +108,14 @@ def relative_error(encoded: Encoded, values: Vector) -> float:
     Raises:
         RuleError: the codec cannot read its own bytes.
     """
-    at, what = slice(0, values.size), f"your codec '{encoded.codec}'"
+    at = slice(0, values.size)
     if (shape := np.shape(decoded := encoded.values(at))) != values.shape:
-        raise RuleError(f"{what} decoded the shape {shape}, expected {values.shape}")
-    if not codec_of(encoded.codec).finite(encoded.chunk(at)):
-        raise RuleError(f"{what} has encoded finite weights, and says that they are not finite")
-    return float(np.linalg.norm(decoded - values) / (np.linalg.norm(values) or 1))
+        why = f"decoded the shape {shape}, expected {values.shape}"
+    elif not codec_of(encoded.codec).finite(encoded.chunk(at)):
+        why = "has encoded finite weights, and says that they are not finite"
+    else:
+        return float(np.linalg.norm(decoded - values) / (np.linalg.norm(values) or 1))
+    raise RuleError(f"your codec '{encoded.codec}' {why}", is_fatal=False)
 
 
 def _encode_float32(values: Vector, _: np.random.Generator, out: Bytes) -> None:

@@ -57,7 +57,6 @@ from p2pfl.core.wire.messages import (
     SignedDigest,
     payload_of,
 )
-from p2pfl.errors import RuleError
 from p2pfl.node.exchange.calls import WAIT_MAX_S, pack_wait, unpack_wait
 from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import pack_degree
@@ -333,16 +332,12 @@ class Initiator:
             return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 
     def _try_codec(self, snapshot: Snapshot) -> None:
-        """Compare a new snapshot's first chunk with the weights; a failure here is fatal."""
+        """Compare a new snapshot's first chunk with the weights, and warn of a large loss."""
         encoded, x = snapshot.encoded, self.state.x
         at = slice(0, min(encoded.size, codec_of(encoded.codec).chunk))
         values = (values_of(x, encoded.part) if encoded.part else x)[at].copy()
-        try:
-            next(snapshot.work, None)
-            lost = relative_error(encoded, values)
-        except RuleError as error:
-            error.is_fatal = True
-            raise
+        next(snapshot.work, None)
+        lost = relative_error(encoded, values)
         self._is_codec_untried = not values.any()
         if lost > _LOSS_MAX:
             self.rpc.recorder.warn_of_codec(
