@@ -95,13 +95,14 @@ class RunningNode:
         """The content of `/v1/status`: plain values, each with its unit in its name.
 
         It adds `served`, which describes what `model()` gives, and `error`. That is None unless the
-        node has failed, and then its `state` is "failed".
+        node has failed, and then its `state` is "failed", or a rule of yours fails and the
+        node has never mixed.
         """
         from p2pfl.build.serving import describe_served
 
         node, has_stopped = self.node, self._task.done()
         served = describe_served(node.result(sealed=has_stopped))
-        status = describe(node) | {"served": served, "error": None}
+        status = describe(node) | {"served": served, "error": node.recorder.blocking_failure}
         status["refused_reload"] = node.progress.refused_reload or None
         if not node.config.privacy.is_on:  # peers may not be told, but the program is
             status["rows"] = node.learner.samples

@@ -158,6 +158,12 @@ class Recorder:
         self.warnings["failure"] = text = printable(str(error))
         self.fault("rule", text)
 
+    @property
+    def blocking_failure(self) -> str | None:
+        """The failure of a user's function, as long as no exchange has succeeded."""
+        has_mixed = any(self.counters.staleness_counts) or self.counters.initiator[Outcome.SWAP]
+        return None if has_mixed else self.warnings.get("failure")
+
     def warn_of_codec(self, text: str) -> None:
         """Log a warning, and show it in the status."""
         self.warnings["codec"] = text

@@ -103,6 +103,7 @@ async def test_a_failing_mixing_rule_shows_and_stops_no_node(swarm, has_mixed):
     status = describe(node)
     assert (status["faults"], status["warnings"]) == ({"rule": 3}, [str(raised.value)])
     assert node.recorder.rule_error is None
+    assert node.recorder.blocking_failure == (None if has_mixed else str(raised.value))
 
 
 @pytest.mark.parametrize("decode", [lambda *_: 1 / 0, lambda *_: 0.0])
