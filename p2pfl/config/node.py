@@ -192,6 +192,11 @@ class NodeConfig(Frozen):
         return self.train.weighting != "equal" and not self._is_guarded
 
     @property
+    def tells_of_absences(self) -> bool:
+        """Whether peers learn its time in training and, with `tells_samples`, its classes."""
+        return self.shares_stats and not (self.study or self.is_private or self._is_guarded)
+
+    @property
     def weighting(self) -> str:
         """The rule of weighting by data, as it is used."""
         return self.train.weighting if self._allows("weighting") else "equal"

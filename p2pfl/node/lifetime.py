@@ -219,6 +219,8 @@ class Lifetime:
                 self.tasks.spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
             self.one_way.tick()
             node.puller.tick()
+            if state.staleness.has_learnt and not node.throttle.is_paused:
+                state.staleness.time.tick(now)
             self.peering.search()
             node.recorder.members(members.changes())
             live = members.live()

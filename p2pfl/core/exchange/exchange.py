@@ -150,7 +150,6 @@ class GossipState(Replica):
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf
         self._cycle_stalls = StallFilter()
-        self._is_resumed = own_steps > 0
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
@@ -252,6 +251,8 @@ class GossipState(Replica):
             norm = FlowNorm(limit)
             self._raise_age(reply.age)
             self.distances.record_acceptance(exchange.peer)
+            if not exchange.unresolved:  # or it took place before the peer fell asleep
+                self.staleness.time.on_met(exchange.peer)
             self.mixes += 1
             mixed = MixResult(Outcome.FLOW, reply.weight, reply.staleness, norm)
             return mixed, self._subtract(exchange, reply, norm, peers_pace)
@@ -282,7 +283,7 @@ class GossipState(Replica):
     def _is_found_stale(self, exchange: OpenExchange, others_age: int) -> bool:
         """Whether a peer has declined our model as a sleeper's, and not as a newcomer's."""
         was_new = generations.is_behind(exchange.age, others_age, self.staleness.catch_up_ratio)
-        return not was_new and self._counts_less(others_age)
+        return not was_new and self.staleness.weight(self.age, others_age) < 1
 
     def _subtract(
         self, exchange: OpenExchange, flow: Flow, norm: FlowNorm, peers_pace: float
@@ -398,10 +399,8 @@ class GossipState(Replica):
             return misfit, MixResult(refused(Reason.SHAPE)), None
         if not cache.has_place(peer):
             return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
-        ours = Steps(self.age, self.own_steps, self.cycle_steps)
         own_pace = self.rule.pace(now)
-        theirs = Steps(request.age, request.own_steps, request.cycle_steps)
-        if unequal := self._on_unequal_ages(peer, incarnation, request, ours, theirs, now):
+        if unequal := self._on_unequal_ages(peer, incarnation, request, now):
             return unequal
         verdict = self.filter.judge(peer, self.x, request)
         if isinstance(verdict, Admitted):
@@ -416,7 +415,7 @@ class GossipState(Replica):
         return reply, verdict.result, self._encoding(mine)
 
     def _on_unequal_ages(
-        self, peer: str, incarnation: int, request: Exchange, ours: Steps, theirs: Steps, now: float
+        self, peer: str, incarnation: int, request: Exchange, now: float
     ) -> tuple[Reply, MixResult, Mixing | None] | None:
         """Answer a request if either model is so far behind that it must not be averaged."""
         cache = self.reply_cache
@@ -426,21 +425,21 @@ class GossipState(Replica):
                 return None
             # an untrained node has no reference to filter by; it pulls several models first
             return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
-        # after a restart, only peers know whether this node has slept, so it calls one first
-        cannot_judge = self._is_resumed and not (self.mixes or self.staleness.knows(peer))
-        has_slept = self.staleness.on_request(peer, ours, theirs, request.lag_cycles)
-        if has_slept and self.staleness.is_for_sleepers:
-            sleeper = peer if request.age < self.age else None
-            # steps that move nothing cannot be missed
-            has_slept = self._has_learnt and self.surroundings.is_outweighed(sleeper)
-        ratio = 1 if has_slept else self.staleness.catch_up_ratio
-        is_ahead = generations.is_behind(request.age, self.age, ratio)
-        is_behind = self.should_catch_up(request.age)
-        if not (is_ahead or is_behind or has_slept):
-            if not (cannot_judge and self._counts_less(request.age)):
-                return None
-            return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
-        is_whole = not request.payload.part and request.payload.codec != NEAR
+        payload = request.payload
+        is_whole = not payload.part and payload.codec != NEAR
+        weight = self.staleness.judge(
+            peer,
+            Steps(self.age, self.own_steps, self.cycle_steps),
+            Steps(request.age, request.own_steps, request.cycle_steps),
+            self.surroundings,
+            share=1.0 if is_whole else _carried(payload) * payload.size / self.x.size,
+            delay=request.lag_cycles,
+            delay_s=max(self.times.of(peer).small.mean_s, request.lag_cycles * self.cycle_s),
+            now=now,
+        )
+        is_ahead, is_behind = request.age < self.age, self.should_catch_up(request.age)
+        if weight == 1 and not is_behind:
+            return None
         if not is_whole:
             if max(self.age, request.age) < DOWNLOAD_FROM_AGE:
                 return None
@@ -464,10 +463,6 @@ class GossipState(Replica):
     ) -> tuple[Reply, MixResult, None]:
         self.decline(peer, incarnation, request.seq, now)
         return Busy(retry_s), MixResult(Outcome.BUSY), None
-
-    def _counts_less(self, others_age: int) -> bool:
-        """Whether this model is to catch up with one of that age, if it has slept."""
-        return self.staleness.weight(self.age, others_age) < 1
 
     def _catch_up(self, outcome: Outcome, model: Encoded, age: int) -> tuple[MixResult, Mixing]:
         kept = self.kept_share(age, has_slept=True)

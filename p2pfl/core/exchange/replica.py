@@ -96,7 +96,6 @@ class Replica:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self._rng = rng
         self._version = 0
-        self._has_learnt = False
 
     @property
     def momentum(self) -> QuasiGlobalMomentum:
@@ -208,7 +207,7 @@ class Replica:
             return
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
-        self._has_learnt |= update_norm > 0
+        self.staleness.has_learnt |= update_norm > 0
         self.cycle_steps = max(cycle_steps or 0, steps)
         self.staleness.on_cycle(self.cycle_steps)
         if self.filter.has_scale:
@@ -269,6 +268,7 @@ class Replica:
         self.lineage += 1
         self.mean = SwarmMean()
         self.catching_up.on_replaced()
+        self.staleness.time.on_replaced()
         self.age = min(age, AGE_MAX)
         self.rule.reset(self.mixes)
         self._version += 1

@@ -3,12 +3,10 @@
 Averaging a model that has slept drags its peers back, and late in a schedule they cannot recover.
 So a stale model x first catches up with its peer's v, alone, and is averaged only after that:
 
-    x = v + s (x - v)       s falls from 1 to 0 with the ratio of their ages
+    x = v + s (x - v)       s falls from 1 to 0 with the cycles that x has missed
 
-At `gossip.catch_up_ratio` s is 0, and any model is replaced, as a newcomer's is. Above that, the
-ages do not tell a sleeper from a slow device, or from the slower side of a split, whose training
-must be kept. Those have run about as many cycles as the peer, and a sleeper has not. Requests
-state the steps, so no clocks are compared.
+`Staleness.judge` decides s, and has all conditions. A newcomer's model is replaced. Any other is
+discounted only if its node has slept, which the models' training times tell (`training_time.py`).
 
 That is the rule `catch-up`. Any other (`staleness_rules.py`) gives s for every model that is more
 than a few cycles behind, whatever the cause, and also scales the mixing weight of each exchange.
@@ -23,17 +21,21 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.config import GossipConfig
-from p2pfl.core.exchange.staleness_rules import RULES, Lag, catch_up
+from p2pfl.core.exchange.staleness_rules import RULES, STALE_AGE, Lag, catch_up
+from p2pfl.core.exchange.training_time import TrainingTime
+from p2pfl.core.exchange.weighting import Surroundings
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.parameters import Vector
 
 AWAKE_SHARE = 0.25
-"""A node has slept if it trained for under this share of its peer's cycles."""
+"""A node has slept if it has trained for under this share of the time since it met its peer."""
 MASS_SHARE = 0.3
-"""A member with this share of all mass is not discounted, nor is one of two, since the rest forget
-too much without it. With very skewed classes, two equal members would lose 7 points, and three
-would lose 4."""
+"""A member with this share of all mass is not discounted, since the rest forget too much without
+it. Where they keep its classes, it takes a half."""
+DOWNLOAD_MODELS = 20
+"""A model that travels in parts is downloaded only after an absence in which one part a cycle would
+have carried so many models. That bounds what naps add to the traffic."""
 
 
 class Steps(NamedTuple):
@@ -52,6 +54,9 @@ class Staleness:
         trusts_one_peer: false in robust mode, where no claim of a peer may discount a model.
 
     Attributes:
+        time: for how long the model has been in training.
+        has_learnt: an own update has moved the weights; steps that move nothing cannot be missed.
+        keeps_classes: the node's training keeps the classes of absent members.
         is_for_sleepers: the rule is `catch-up`, which discounts no model that has trained.
         catch_up_ratio: below this share of its peer's age, a model is replaced.
         assumed_cycle_steps: stands for the length of a cycle until one is known. The first cycle
@@ -59,6 +64,8 @@ class Staleness:
     """
 
     def __init__(self, config: GossipConfig, limit: int, *, trusts_one_peer: bool) -> None:
+        self.time = TrainingTime(limit)
+        self.has_learnt = self.keeps_classes = False
         self._config = config
         self._limit = limit
         self._is_on = trusts_one_peer
@@ -104,37 +111,69 @@ class Staleness:
         missed = max(lag.missed - delay, 0.0) if peers_age < age else lag.missed
         return lag._replace(missed=missed, delay=delay)
 
-    def knows(self, peer: str) -> bool:
-        """Whether an earlier request of this peer is remembered."""
-        return peer in self._at_request
+    def judge(
+        self,
+        peer: str,
+        ours: Steps,
+        theirs: Steps,
+        swarm: Surroundings,
+        *,
+        share: float,
+        delay: float,
+        delay_s: float,
+        now: float,
+    ) -> float:
+        """Return s for the younger model of a request; at 1 the two are simply averaged.
 
-    def on_request(self, peer: str, ours: Steps, theirs: Steps, delay: float = 0.0) -> bool:
-        """Return whether the younger model has slept since that peer's last request, and has s < 1.
-
-        That is true once for an absence, so a node that does not catch up, such as one of an
-        earlier release, is averaged the next time. Other rules do not ask why it is behind.
+        Args:
+            share: of the model that the request carries; 1 if no download would be needed.
+            delay, delay_s: the usual round trip of such a request, in cycles and in seconds.
         """
-        before, now = self._at_request.get(peer), (ours, theirs)
-        put_bounded(self._at_request, peer, now, self._limit)
-        young, old = (0, 1) if ours.age < theirs.age else (1, 0)
         self._cycle_steps = max(ours.per_cycle, theirs.per_cycle, 1)
-        if not self.is_for_sleepers:
-            missed = self._lag_of_request(ours.age, theirs.age, delay).missed
-            is_stale = (
-                1 + self._config.fresh_cycles < AWAKE_SHARE * missed
-                and self.weight(now[young].age, now[old].age) < 1
-                and not self._was_discounted.get(peer)
-            )
-            put_bounded(self._was_discounted, peer, is_stale, self._limit)
-            return is_stale
-        if before is None:
+        ages = min(ours.age, theirs.age), max(ours.age, theirs.age)
+        lag = self._lag_of_request(ours.age, theirs.age, delay)
+        has_slept = self._has_slept(peer, ours, theirs, delay_s, now)
+        was_discounted = self._was_discounted.pop(peer, False)
+        if is_behind(*ages, self.catch_up_ratio):
+            return 0.0  # it is a newcomer's, or from before a restore
+        if AWAKE_SHARE * lag.missed <= 1 + self._config.fresh_cycles:
+            return 1.0
+        if was_discounted:
+            return 1.0  # its node could not catch up, or has other rules
+        if self.is_for_sleepers:
+            if not has_slept:
+                return 1.0  # it is from a slow device, or from the other side of a split
+            if share < 1 and share * lag.missed < DOWNLOAD_MODELS:
+                return 1.0
+            mass = swarm.mass_share(peer if theirs.age < ours.age else None)
+            if mass >= (0.5 if self.keeps_classes else MASS_SHARE):
+                return 1.0
+        weight = self.weight(*ages)
+        put_bounded(self._was_discounted, peer, weight < 1, self._limit)
+        return weight
+
+    def _has_slept(self, peer: str, ours: Steps, theirs: Steps, delay_s: float, now: float) -> bool:
+        """Note a request, and return whether the younger model has slept since the two last met."""
+        before, steps = self._at_request.get(peer), (ours, theirs)
+        put_bounded(self._at_request, peer, steps, self._limit)
+        young, old = (0, 1) if ours.age < theirs.age else (1, 0)
+        own = self.time.read(peer, ours.age, now)
+        self.time.on_met(peer)
+        if told := self.time.stated.get(peer):
+            times = own, told
+            missed_s = times[old].seconds - times[young].seconds - delay_s
+            return missed_s > (1 - AWAKE_SHARE) * times[old].apart_s
+        # The peer states no time. Counts of cycles may take a slow device for a sleeper, so they
+        # are believed only if the ages are far apart too.
+        is_far = is_behind(steps[young].age, steps[old].age, STALE_AGE)
+        if before is None or not (is_far and self.has_learnt):
             return False
         # The K of a first cycle is 1, and that of a loop without peers is large. Neither may make
         # a node that has trained look asleep.
-        ran = max(now[young].own - before[young].own, 0) / max(before[young].per_cycle, 1)
-        could = (now[old].own - before[old].own) / max(before[old].per_cycle, now[old].per_cycle, 1)
-        has_slept = ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
-        return has_slept and self.weight(now[young].age, now[old].age) < 1
+        ran = max(steps[young].own - before[young].own, 0) / max(before[young].per_cycle, 1)
+        longest = max(before[old].per_cycle, steps[old].per_cycle, 1)
+        could = (steps[old].own - before[old].own) / longest
+        return ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
 
 
 def caught_up(own: Vector, fresh: Vector, kept: float) -> Vector:

@@ -14,9 +14,11 @@ from p2pfl.config import GossipConfig
 from p2pfl.errors import ConfigError
 from p2pfl.support.registry import Registry
 
+HORIZON_CYCLES = 40
+"""The default rule counts ages from so long before a model fell behind, however old the swarm."""
 STALE_AGE = 0.8
-"""A model with this share of its peer's age counts in full, since catching up costs a download,
-the momentum and the drift correction."""
+"""A model with this share of its peer's age counts in full, since catching up costs the momentum
+and the drift correction."""
 STEEPNESS = 8
 """Multiplies `gossip.staleness_exponent`, so that by default little is left of half the age."""
 
@@ -81,9 +83,10 @@ def rule(name: str) -> Callable[[Discount], Discount]:
 def catch_up(lag: Lag) -> float:
     """Fall from 1 at `STALE_AGE` to 0 at `gossip.catch_up_ratio`; it applies to sleepers only."""
     least = lag.config.catch_up_ratio
-    if lag.age_ratio >= STALE_AGE or not least:
+    ratio = HORIZON_CYCLES / (HORIZON_CYCLES + lag.missed)
+    if ratio >= STALE_AGE or not 0 < least < STALE_AGE:
         return 1.0
-    place = max(lag.age_ratio - least, 0) / (STALE_AGE - least)
+    place = max(ratio - least, 0) / (STALE_AGE - least)
     return float(place ** (STEEPNESS * lag.config.staleness_exponent))
 
 

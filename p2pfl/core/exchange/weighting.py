@@ -59,8 +59,8 @@ class Surroundings(Protocol):
     def importance(self, peer: str) -> float:
         """Return how much a peer's model counts as a sample of the mean; 1 is usual."""
 
-    def is_outweighed(self, peer: str | None) -> bool:
-        """Whether a peer, or this node for None, is a small part of three or more that train."""
+    def mass_share(self, peer: str | None) -> float:
+        """Return a peer's share of all mass, or this node's for None; 1 unless two others train."""
 
 
 class Pair:
@@ -86,9 +86,9 @@ class Pair:
         """It is the only one."""
         return 1.0
 
-    def is_outweighed(self, peer: str | None) -> bool:
+    def mass_share(self, peer: str | None) -> float:
         """There is no third."""
-        return False
+        return 1.0
 
 
 Weigh: TypeAlias = Callable[[Meeting], float]

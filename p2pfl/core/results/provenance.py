@@ -162,6 +162,7 @@ class Provenance:
         score_history: what a script has pooled in that run; see `updates/reporting`.
         new_data_age: the age at which a member last got new training data; 0 if none has.
         data_mark: tells at a restart whether the node's training data have changed; never sent.
+        training_time: in a checkpoint of gossip, what `TrainingTime.saved` has returned.
     """
 
     at: float
@@ -182,6 +183,7 @@ class Provenance:
     score_history: str = ""
     new_data_age: int = 0
     data_mark: str = ""
+    training_time: tuple[float, Mapping[str, float]] | None = None
 
     @property
     def present(self) -> str:

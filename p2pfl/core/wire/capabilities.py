@@ -51,6 +51,8 @@ class Capability(IntFlag):
     """Takes its share of a flow by the ratio of masses; announced as `train.weighting` says."""
     MASS_BY_ROWS = 1 << 7
     """Asks that masses be the rows, and not their root."""
+    ABSENCES = 1 << 20
+    """Reads the extensions `time` and `classes`."""
     MEAN = 1 << 12
     """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 

@@ -6,7 +6,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from p2pfl.core.exchange.masses import MassTable
-from p2pfl.core.exchange.staleness import MASS_SHARE
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Packet
@@ -72,12 +71,11 @@ class Neighbourhood:
         masses = self.masses.now
         return (1 + masses.own / masses.usual) / (1 + masses.own / masses.of(peer))
 
-    def is_outweighed(self, peer: str | None) -> bool:
+    def mass_share(self, peer: str | None) -> float:
         """See `Surroundings`. Suspects count: a node that wakes finds its last probe unanswered."""
         masses, peers = self.masses.now, self.peers
         met = [one.node for one in peers.peers() if peers.has_met(one.node)]
         trainers = [*filter(peers.has_data, met), *peers.trainers()]
         others = {None: masses.own} | {one: masses.of(one) for one in trainers}
         mass = others.pop(peer, masses.mean)
-        has_data = peer is None or peers.has_data(peer)
-        return has_data and len(others) > 1 and mass < MASS_SHARE * (mass + sum(others.values()))
+        return mass / (mass + sum(others.values())) if len(others) > 1 else 1.0

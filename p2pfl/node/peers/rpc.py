@@ -89,6 +89,7 @@ _DATA_EXTENSION = "data"
 _AGE_BYTES = 8
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _WITH_SETTINGS = Exchange, Pull, Probe, Ack
+_WITH_TIME = Exchange, Flow, CatchUp, Model
 _WHILE_MOVING_S = {ShareUpdates: 300.0, Sync: 30.0}
 """These requests may outlast their timeout by so much, as long as their bytes move."""
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
@@ -198,6 +199,7 @@ class Rpc:
 
     def __post_init__(self) -> None:
         self._tells_samples = self.config.tells_samples
+        self._tells_time = self.config.tells_of_absences
         self._rate_limit = int(self.config.throttle.rate_bytes_per_s)
         self.settings = PeerSettings(
             self.learner, self.peers, self.recorder, self.config.limits.max_peers
@@ -293,6 +295,9 @@ class Rpc:
         # also after an unanswered request, since weights must never arrive without these
         if isinstance(body, Flow):
             found |= pack_ratio(body.mass_ratio)
+        has_time = self._tells_time and isinstance(body, _WITH_TIME)
+        if has_time and self.peers.supports(to, Capability.ABSENCES):
+            found |= self.state.staleness.time.extensions(to, self.state.age, self.clock())
         if self.weights_rider is not None and self.peers.supports(to, Capability.TRAINERS):
             found |= self.weights_rider.extensions(to, body)
         return found
@@ -335,6 +340,9 @@ class Rpc:
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
         self.state.rule.on_packet(packet, now)
+        if isinstance(packet.body, _WITH_TIME):
+            time = self.state.staleness.time
+            time.on_weights(packet.sender, packet.extensions, self.state.age, now)
         told = int.from_bytes(packet.extensions.get(_DATA_EXTENSION, b"")[:_AGE_BYTES])
         if self.state.new_data_age < told <= self.state.age:  # a later age is told again in time
             self.state.new_data_age = told
