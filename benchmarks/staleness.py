@@ -29,7 +29,7 @@ from _shared.report import finish, progress, table
 from _shared.results import Results, difference, digest, resumable
 
 import p2pfl
-from p2pfl.core.exchange.staleness import Staleness, Steps
+from p2pfl.core.exchange.staleness import Staleness
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.scenario import Scenario
 from p2pfl.scenario.checks import mean_accuracy
@@ -70,22 +70,17 @@ SPECIAL_CASES["one of two sleeps, separate classes"] = SPECIAL_CASES["one of two
 }
 
 
-def _by_age_alone(self: Staleness, peer: str, ours: Steps, theirs: Steps, delay: float) -> bool:
-    return self.weight(*sorted([ours.age, theirs.age])) < 1
-
-
 _CORE = "p2pfl.core.exchange"
 CONDITIONS: dict[str, tuple[str, Any]] = {
-    "only below 0.8 of the age": ("churn", patch(f"{_CORE}.staleness_rules.STALE_AGE", 1.0)),
+    "only beyond ten cycles": ("churn", patch(f"{_CORE}.staleness_rules.STALE_AGE", 1.0)),
     "only if it has slept": (
         "slow side of a split",
-        patch.object(Staleness, "on_request", _by_age_alone),
+        patch.object(Staleness, "_has_slept", lambda *_: True),
     ),
     "only if it is a small member": (
         "one of two sleeps",
-        patch.object(Neighbourhood, "is_outweighed", lambda *_: True),
+        patch.object(Neighbourhood, "mass_share", lambda *_: 0.0),
     ),
-    "a restarted node calls first": ("restarts", patch.object(Staleness, "knows", lambda *_: True)),
 }
 """For each, the case that it was made for, and the patch that switches it off."""
 

@@ -35,7 +35,7 @@ MASS_SHARE = 0.3
 it. Where they keep its classes, it takes a half."""
 DOWNLOAD_MODELS = 20
 """A model that travels in parts is downloaded only after an absence in which one part a cycle would
-have carried so many models. That bounds what naps add to the traffic."""
+have carried so many models, or that was a large part of all its training."""
 
 
 class Steps(NamedTuple):
@@ -143,8 +143,8 @@ class Staleness:
         if self.is_for_sleepers:
             if not has_slept:
                 return 1.0  # it is from a slow device, or from the other side of a split
-            if share < 1 and share * lag.missed < DOWNLOAD_MODELS:
-                return 1.0
+            if share < 1 and share * lag.missed < DOWNLOAD_MODELS and lag.age_ratio >= STALE_AGE:
+                return 1.0  # a nap is not worth a download
             mass = swarm.mass_share(peer if theirs.age < ours.age else None)
             if mass >= (0.5 if self.keeps_classes else MASS_SHARE):
                 return 1.0

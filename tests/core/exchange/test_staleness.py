@@ -1,30 +1,32 @@
 """A model that has slept moves towards its peer's, and the peer's stays; others are averaged."""
 
 from dataclasses import replace
-from functools import partial
 
 import numpy as np
 import pytest
 
 from p2pfl.config import GossipConfig, RobustConfig
-from p2pfl.core.exchange import GossipState, staleness_rules
+from p2pfl.core.exchange import staleness_rules
 from p2pfl.core.exchange.catch_up import Transfer
 from p2pfl.core.exchange.staleness import Staleness
+from p2pfl.core.exchange.training_time import TrainingTime
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of
-from p2pfl.core.wire.messages import Busy, Cancelled, CatchUp, Flow
+from p2pfl.core.wire.messages import Cancelled, CatchUp, Flow
 from p2pfl.errors import ConfigError
 from tests.core.world import gossip_state, initiate, respond, run_all, settle
 
 SIZE = 2 * BLOCK
 HALF = bitmap_of(SIZE, np.array([0]))
+PLACE = (40 / (40 + 55) - 0.1) / 0.7
+"""Of 55 missed cycles, on the way from a newcomer to a fresh model."""
 either_calls = pytest.mark.parametrize("order", [1, -1], ids=["younger calls", "older calls"])
 
 
 class Crowd(Pair):
-    def is_outweighed(self, peer):
-        return True
+    def mass_share(self, peer):
+        return 0.1
 
 
 def exchange(caller, called, part=b""):
@@ -53,17 +55,19 @@ def parted(*, steps=(10, 10), update=1.0, surroundings=Crowd, **options):
 
 
 @pytest.mark.parametrize("generation", [0, 3])
-def test_the_weight_falls_from_one_to_that_of_a_newcomer_without_a_step(generation):
+@pytest.mark.parametrize("steps", [10**4, 10**9])
+def test_the_weight_falls_from_one_to_that_of_a_newcomer_without_a_step(generation, steps):
     staleness = Staleness(GossipConfig(), 4, trusts_one_peer=True)
-    newest = age_of(generation, 1000)
-    weights = np.array([staleness.weight(newest - missed, newest) for missed in range(1001)])
+    staleness.on_cycle(20)
+    newest = age_of(generation, steps)
+    weights = np.array([staleness.weight(newest - missed, newest) for missed in range(10_001)])
     assert set(weights[:201]) == {1}
-    assert set(weights[900:]) == {0}
-    assert -0.01 < np.diff(weights[200:901]).min() < np.diff(weights[200:901]).max() < 0
+    assert set(weights[7200:]) == {0}
+    assert -0.01 < np.diff(weights[200:7201]).min() < np.diff(weights[200:7201]).max() < 0
 
 
 @either_calls
-@pytest.mark.parametrize(("exponent", "kept"), [(0.5, 1 / 16), (0.125, 1 / 2)])
+@pytest.mark.parametrize(("exponent", "kept"), [(0.5, PLACE**4), (0.125, PLACE)])
 def test_a_sleeper_keeps_its_share_and_its_peer_does_not_move(order, exponent, kept):
     young, old = pair = parted(staleness_exponent=exponent)
     exchange(*pair[::order])
@@ -131,7 +135,7 @@ def test_a_part_makes_the_sleeper_download_before_it_mixes_again(order):
     assert young.catching_up.take_older()[1] == 1000
     with young.catching_up.fetching(Transfer.PULL):
         young.catching_up.on_current()
-        assert young.kept_share(1000) == pytest.approx(1 / 16)
+        assert young.kept_share(1000) == pytest.approx(PLACE**4)
     assert isinstance(exchange(*pair[::order], HALF), Flow), "if the download has failed"
 
 
@@ -145,11 +149,88 @@ def test_nothing_is_kept_of_a_model_that_may_stem_from_a_revoked_node(order):
     assert (young.x == 1).all()
 
 
-def test_after_a_restart_it_puts_off_each_caller_once_so_that_its_own_call_is_judged():
-    resumed = gossip_state(np.zeros(SIZE), age=450, kind=partial(GossipState, own_steps=450))
-    old = gossip_state(np.ones(SIZE))
-    assert isinstance(exchange(old, resumed), Busy)
-    assert isinstance(exchange(old, resumed), Flow)
+class Timed:
+    """Three nodes of some age that state their training time; a cycle takes a tenth of a second."""
+
+    def __init__(self, age):
+        self.now = 0.0
+        self.nodes = {name: gossip_state(np.zeros(SIZE), age=age) for name in "abc"}
+        for state in self.nodes.values():
+            state.surroundings = Crowd()
+        self.train(5, a=10, b=10, c=10)
+        for pair in "ab", "ac", "bc":
+            self.meet(pair)
+
+    def train(self, cycles, **steps):
+        for _ in range(cycles):
+            for name, count in steps.items():
+                self.nodes[name].staleness.time.tick(self.now)
+                train(self.nodes[name], 1 if count else 0, count)
+            self.now += 0.1
+
+    def meet(self, pair, part=b""):
+        caller, called = pair
+        pending, request = initiate(self.nodes[caller], called, self.now, part=part)
+        self._tell(caller, called)
+        reply, _, work = self.nodes[called].on_request(
+            caller, 1, request, newest_steps=0, now=self.now
+        )
+        run_all(work or ())
+        self._tell(called, caller)
+        settle(self.nodes[caller], pending, reply)
+        return reply
+
+    def _tell(self, sender, recipient):
+        one, other = self.nodes[sender], self.nodes[recipient]
+        told = one.staleness.time.extensions(recipient, one.age, self.now)
+        other.staleness.time.on_weights(sender, told, other.age, self.now)
+
+
+@either_calls
+@pytest.mark.parametrize("age", [400, 10**8])
+def test_two_sleepers_that_meet_first_are_both_discounted_at_any_age(order, age):
+    swarm = Timed(age)
+    a, b, c = swarm.nodes.values()
+    swarm.train(55, c=10)
+    c.x[:] = 1
+    for pair in "ab", "bc", "ab":
+        swarm.meet(pair[::order])
+    assert (a.x[0], b.x[0], c.x[0]) == pytest.approx(((1 - PLACE**4) ** 2, 1 - PLACE**4, 1))
+
+
+@either_calls
+def test_a_device_that_is_amid_one_long_step_has_not_slept(order):
+    swarm = Timed(10**8)
+    swarm.train(200, a=0, c=10)
+    assert isinstance(swarm.meet("ac"[::order]), Flow)
+
+
+@either_calls
+def test_all_of_a_side_that_has_trained_for_half_of_a_split_are_averaged_after_restarts(order):
+    swarm = Timed(10**8)
+    swarm.train(100, c=10)
+    swarm.train(100, a=1, b=1, c=10)
+    for state in swarm.nodes.values():
+        saved = state.staleness.time.saved(state.age, swarm.now)
+        state.staleness.time = TrainingTime(4)
+        state.staleness.time.restore(*saved)
+    swarm.train(1, a=1, b=1, c=10)
+    assert [type(swarm.meet(pair[::order])) for pair in ("ab", "bc", "ab")] == [Flow] * 3
+
+
+@either_calls
+@pytest.mark.parametrize(("cycles", "reply"), [(30, Flow), (50, Cancelled)])
+def test_a_nap_is_not_worth_a_download(order, cycles, reply):
+    swarm = Timed(10**8)
+    swarm.train(cycles, c=10)
+    assert isinstance(swarm.meet("ac"[::order], HALF), reply)
+
+
+@pytest.mark.parametrize("data", [b"", b"\x01" * 19, b"\xff" * 20])
+def test_a_malformed_time_counts_as_none(data):
+    time = TrainingTime(4)
+    time.on_weights("aa", {"time": data}, 2**64, 0.0)
+    assert (time.stated, time.read("aa", 2**64, 0.0).seconds) == ({}, 0)
 
 
 @pytest.fixture
@@ -202,4 +283,4 @@ def test_plain_averaging_replaces_a_newcomer_only_if_that_is_asked_for(order, ke
 def test_the_record_of_a_catch_up_has_the_missed_cycles_and_the_weight():
     young, old = parted()
     _, mixed = respond(young, initiate(old, "bb", 0.0)[1])
-    assert (mixed.staleness, mixed.weight) == pytest.approx((55, 15 / 16))
+    assert (mixed.staleness, mixed.weight) == pytest.approx((55, 1 - PLACE**4))
