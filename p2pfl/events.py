@@ -77,6 +77,16 @@ class ModelChanged:
 
 
 @dataclass(frozen=True, slots=True)
+class MayHaveForgotten:
+    """The served model may have lost what only the absent members of these names taught it.
+
+    An event without names says that this is over.
+    """
+
+    names: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Missed:
     """The reader was too slow, so the oldest events were dropped; `counts` has them by class."""
 
@@ -91,4 +101,6 @@ class Stopped:
     error: BaseException | None = None
 
 
-Event: TypeAlias = PeerJoined | PeerLeft | Exchanged | Scored | ModelChanged | Missed | Stopped
+Event: TypeAlias = (
+    PeerJoined | PeerLeft | Exchanged | Scored | ModelChanged | MayHaveForgotten | Missed | Stopped
+)

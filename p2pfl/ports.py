@@ -112,6 +112,22 @@ class Reloaded:
     fault: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class Teacher:
+    """An earlier model, from which a classifier distils the classes of absent members.
+
+    With q as its probabilities of those classes, and 0 for the others, the target of a row is
+    q + (1 - sum q) one_hot(y).
+
+    Attributes:
+        weights: (d,) float32, which nobody changes.
+        classes: (classes,) marks those to keep.
+    """
+
+    weights: Vector
+    classes: NDArray[np.bool_]
+
+
 State: TypeAlias = Mapping[str, NDArray[Any]]
 """What a learner keeps besides the shared weights, by name. Of it, only `moments` are sent."""
 
@@ -250,6 +266,7 @@ class Learner(Protocol):
         plan: its epochs, if the run is to end with them.
         examiner: of models that are sealed; without one they are only evaluated.
         samples: size of the training data; 0 if it is not known.
+        class_rows: (classes,) its training rows of each; None unless it heeds `keep_classes`.
         training_bytes: of the CPU's memory that its steps will take besides; 0 if not known.
         evaluation_steps: estimated cost of `evaluate`, in local steps; None if it is never called.
         reload_every_s: pause between calls of `reload`; infinite if it is called only on request.
@@ -285,6 +302,7 @@ class Learner(Protocol):
     plan: Plan | None = None
     examiner: Examiner | None = None
     samples: int = 0
+    class_rows: NDArray[np.intp] | None = None
     training_bytes: int = 0
     evaluation_steps: float | None = 0.0
     reload_every_s: float | None = None
@@ -323,6 +341,10 @@ class Learner(Protocol):
 
     def restore(self, state: State) -> None:
         """Continue from a checkpoint's state, in which entries may be missing."""
+        return
+
+    def keep_classes(self, teacher: Teacher | None) -> None:
+        """Follow this teacher from the next step on; it is called in the event loop."""
         return
 
     def frozen(self) -> State:
@@ -371,9 +393,10 @@ class Wrapper:
         return None if hasattr(type(self), "step") else getattr(self._inner, "cues", None)
 
     def __getattr__(self, name: str) -> Any:
-        if hasattr(self._inner, name):
+        try:
             return getattr(self._inner, name)
-        default = getattr(Learner, name)
+        except AttributeError:
+            default = getattr(Learner, name)
         return partial(default, self._inner) if callable(default) else default
 
 

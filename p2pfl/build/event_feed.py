@@ -16,6 +16,7 @@ from p2pfl.core import events as journal
 from p2pfl.events import (
     Event,
     Exchanged,
+    MayHaveForgotten,
     Missed,
     ModelChanged,
     Peer,
@@ -80,6 +81,7 @@ class EventFeed:
         self._peers: dict[str, Peer] = {}
         self._end: Stopped | None = None
         self._model = node.result(sealed=False).name
+        self._at_risk: tuple[str, ...] = ()
         self.follow(node)
 
     def follow(self, node: Node) -> None:
@@ -97,6 +99,8 @@ class EventFeed:
         stream = EventStream(size, self._refresh)
         for peer in self.peers():
             stream.put(PeerJoined(peer))
+        if self._at_risk and self._end is None:
+            stream.put(MayHaveForgotten(self._at_risk))
         if self._end is not None:
             stream.put(self._end)
         self._readers.add(stream)
@@ -139,6 +143,10 @@ class EventFeed:
         if result.name != self._model:
             self._model = result.name
             self._publish(ModelChanged(result.name, result.reason))
+        at_risk = tuple(node.keeper.at_risk(result.provenance)) if node.keeper else ()
+        if at_risk != self._at_risk:
+            self._at_risk = at_risk
+            self._publish(MayHaveForgotten(at_risk))
 
     def _peer(self, peer: str) -> Peer:
         table = self._node.peers

@@ -44,6 +44,7 @@ from p2pfl.ports import (
     Learner,
     Predictor,
     State,
+    Teacher,
     Update,
     pack_json,
     unpack_json,
@@ -210,6 +211,24 @@ def cross_entropy(scores: Floats, y: Classes) -> Any:
     return np.add.reduce(losses.reshape(y.shape), axis=-1) / n
 
 
+def distil(error: Floats, y: Classes, scores: Floats, classes: NDArray[np.bool_]) -> None:
+    """Turn the gradient of `cross_entropy` into that for a `Teacher` with these scores."""
+    odds = np.exp(scores - scores.max(axis=1, keepdims=True))
+    odds *= classes / (len(y) * odds.sum(axis=1, keepdims=True))
+    error -= odds
+    error[np.arange(len(y)), y] += odds.sum(axis=1)
+
+
+def _taught_gradient(
+    model: MLP, teacher: Teacher, earlier: Views, weights: Views, x: Floats, y: Classes, out: Views
+) -> Any:
+    *values, error = model.activations(weights, x)
+    loss = cross_entropy(error, y)
+    distil(error, y, model.outputs(earlier, x), teacher.classes)
+    model.backpropagate(weights, values, error, out)
+    return loss
+
+
 def sgd_steps(
     model: NumpyModel,
     task: Task,
@@ -217,6 +236,7 @@ def sgd_steps(
     rows: NDArray[np.int64],
     weights: Floats,
     momentum: Floats | None,
+    teacher: Teacher | None = None,
 ) -> Floats:
     """Local steps of SGD in place: z -= learning_rate * (grad(z) + weight_decay * z + momentum).
 
@@ -227,6 +247,7 @@ def sgd_steps(
         rows: (K, b) samples of each step; of n models at once (K, n, b).
         weights: (d,), changed; of n models (n, d).
         momentum: of the same shape, or None.
+        teacher: of a single `MLP`.
 
     Returns:
         The losses before each step, (K,) or (K, n). Where none is finite any more, it ends.
@@ -235,9 +256,12 @@ def sgd_steps(
     views, gradient_views = (model.layout.views(flat) for flat in (weights, gradient))
     rate, decay = np.float32(task.rate), np.float32(task.weight_decay)
     losses = np.full(rows.shape[:-1], np.nan, np.float32)
+    gradient_of = model.gradient
+    if teacher is not None and isinstance(model, MLP):
+        gradient_of = partial(_taught_gradient, model, teacher, model.layout.views(teacher.weights))
     with np.errstate(all="ignore"):
         for k, at in enumerate(rows):
-            losses[k] = model.gradient(views, train[0][at], train[1][at], gradient_views)
+            losses[k] = gradient_of(views, train[0][at], train[1][at], gradient_views)
             if not np.isfinite(losses[k]).any():
                 break
             if decay:
@@ -263,6 +287,7 @@ class NumpyLearner(Learner):
     """
 
     is_plain_sgd = True
+    _teacher: Teacher | None = None
 
     def __init__(
         self, parts: LoadedTask, train: Data, seed: int, mechanism: Mechanism | None = None
@@ -297,6 +322,12 @@ class NumpyLearner(Learner):
         self._train = checked
         self.samples = len(self._train[1])
         self._batches = Batches(self.samples, self._task.batch_size, self._rng)
+        if type(self._model) is MLP:  # any other model has a loss of its own
+            self.class_rows = np.bincount(checked[1], minlength=self._model.widths[-1])
+
+    def keep_classes(self, teacher: Teacher | None) -> None:
+        """Follow this teacher from the next step on."""
+        self._teacher = teacher
 
     def use_test(self, test: Data) -> None:
         """Evaluate on these data from now on; raises as `use`."""
@@ -326,7 +357,7 @@ class NumpyLearner(Learner):
         if self._mechanism is not None:
             return self._private_steps(self._mechanism, weights, steps)
         z, rows = weights.copy(), self._batches.next(steps)
-        losses = sgd_steps(self._model, self._task, self._train, rows, z, momentum)
+        losses = sgd_steps(self._model, self._task, self._train, rows, z, momentum, self._teacher)
         return checked_update(z - weights, losses, self._task.rate)
 
     def evaluate(self, weights: Vector) -> Evaluation:

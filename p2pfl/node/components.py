@@ -45,6 +45,7 @@ class Components(Protocol):
     started_at: float
     transport: Transport
     scratch: Scratch
+    keeps_models: bool
     memory_estimate_bytes: int | None
     state: GossipState
     members: Membership
@@ -73,5 +74,5 @@ class Components(Protocol):
     def keeper(self) -> Keeping | None:
         """None if the node keeps no models."""
 
-    def result(self) -> Result:
+    def result(self, *, sealed: bool = True) -> Result:
         """Return the model that users get now."""

@@ -104,5 +104,8 @@ class Keeping(Protocol):
     async def before_checkpoint(self) -> Provenance:
         """Describe the model that is about to be saved."""
 
+    def at_risk(self, model: Provenance) -> list[str]:
+        """Return the names of the absent members whose data this model may have forgotten."""
+
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score that members may read, by kind."""

@@ -502,6 +502,8 @@ class Node:
             resumed=saved.provenance,
         )
         self.trainer = gossip.trainer
+        if self.keeper is not None:
+            self.rpc.riders.append(self.keeper.follow_absences(self, saved.provenance))
         if not self.learner.has_data:  # it may be the host through which the members of a run meet
             gossip.attach("rounds", features.RelayOnDemand(self, self._spawn))
             gossip.attach("updates", features.HostOnDemand(self, lambda: self.sealer, self._spawn))

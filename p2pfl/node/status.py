@@ -18,8 +18,8 @@ from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status, weighting
 from p2pfl.ports import Evaluation
-from p2pfl.support.text import LINE_MAX
-from p2pfl.support.units import size_text
+from p2pfl.support.text import LINE_MAX, one_line
+from p2pfl.support.units import list_text, size_text
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
@@ -133,6 +133,8 @@ def describe(node: Components) -> dict[str, Any]:
     measured, shared = node.progress.evaluation, node.status
     of_score = node.keeper.public_warnings() if node.keeper else {}
     result = node.result()
+    at_risk = node.keeper.at_risk(node.result(sealed=False).provenance) if node.keeper else []
+    absent = one_line(list_text(at_risk, 4)) if at_risk else ""
     weighted, shares = weighting.describe(node)
     # Members can read this status, and a single private record may cause a refusal.
     refusal = "" if node.config.privacy.is_on else node.progress.refused_reload
@@ -155,6 +157,7 @@ def describe(node: Components) -> dict[str, Any]:
         "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
+        "may_have_forgotten": at_risk,
         "rows": node.learner.samples if node.config.tells_samples else None,
         "refused_reload": refusal or None,
         "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],
@@ -199,6 +202,7 @@ def describe(node: Components) -> dict[str, Any]:
             *node.progress.warnings,
             *weighting.warnings(node),
             *of_score.values(),
+            *([f"the served model may have forgotten absent members: {absent}"] if absent else ()),
         ],
         "score_fell": int(FALL in of_score),
         "at_chance": int(CHANCE in of_score),

@@ -1,7 +1,7 @@
 """Keeps models besides the latest, and hands out the one that `Listing.choose` names.
 
 They are the sealed ones (`result_store.py`), the last shared one (`shared_model.py`), the best, and
-a history. Nothing here changes the model.
+a history. Only `absences.py` has an effect on the training.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import dropwhile
+from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
@@ -35,12 +36,16 @@ from p2pfl.node.recorder import Recorder
 from p2pfl.node.result import Result
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore, Scratch
+from p2pfl.results.absences import Absences
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules.score_watch import ScoreWatch
 from p2pfl.results.shared_model import SharedModel
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 log = logging.getLogger(__name__)
 
@@ -121,6 +126,7 @@ class Keeper:
         )
         self._evaluated: dict[str, tuple[float, Evaluation]] = {}
         self._listed: tuple[Provenance, Listing] | None = None
+        self._absences: Absences | None = None
         self._told_idle: set[str] = set()
         self._history_age = state.age
         self._started_at = clock()
@@ -336,7 +342,18 @@ class Keeper:
 
     async def before_update(self) -> None:
         """Look at the model before the node adds an update of its own."""
-        await self.shared.before_update()
+        if await self.shared.before_update() and self._absences and not self.shared.has_common_end:
+            await self._absences.before_update()
+
+    def follow_absences(self, node: Components, saved: Provenance) -> Absences:
+        """Begin to keep the classes of absent members, as a node does in gossip."""
+        self._absences = Absences(node, self.shared, saved)
+        return self._absences
+
+    def at_risk(self, model: Provenance) -> list[str]:
+        """Return the names of the absent members whose data this model may have forgotten."""
+        absences = None if self.shared.has_common_end else self._absences
+        return absences.at_risk(model) if absences else []
 
     async def before_checkpoint(self) -> Provenance:
         """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
@@ -345,7 +362,7 @@ class Keeper:
         latest = self.latest()
         if not latest.is_shared:
             await self.shared.write()
-        return latest
+        return replace(latest, members=self._absences.saved()) if self._absences else latest
 
     async def flush(self) -> None:
         """Write all that waits in memory."""

@@ -62,6 +62,7 @@ class SharedModel:
         model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
         contributors: follows which members train.
+        observed: the peers as they were last seen.
         has_untrained_data: this node has got new data, and has taken no step on them yet.
         scores: the newest of the mean and of the latest model, by those names.
         run_number: goes into the provenance of the node's models.
@@ -99,6 +100,7 @@ class SharedModel:
         if not store.is_enabled and saved.provenance.contributors:
             model = _without_weights(saved.provenance)
         self.model = model and in_scratch(model, scratch)
+        self.observed: list[Peer] = []
         self.outdated: Provenance | None = None
         last = model.provenance.contributors if model else {}
         self.contributors = Contributors(me, last, peers, clock())
@@ -145,15 +147,16 @@ class SharedModel:
         if self._scan_due == scan_due:
             await self.copy_if_shared()
 
-    async def before_update(self) -> None:
-        """Call once a cycle, before the node adds an update of its own."""
+    async def before_update(self) -> bool:
+        """Call before the node adds an update of its own; return whether members were observed."""
         self._updated_at = now = self._clock()
         if self.has_untrained_data or self._unmixed_since is not None:
             self._date_new_data()
         await self._give_up_if_outdated()
-        if self._learner.is_loop or now >= self._scan_due:
+        if is_due := self._learner.is_loop or now >= self._scan_due:
             self._scan_due = now + min(_SCAN_GAP_S * self.contributors.known, TICK_S)
             await self.copy_if_shared()
+        return is_due
 
     def _date_new_data(self) -> None:
         """Date new data at their first update, and again once they have reached a peer.
@@ -239,7 +242,8 @@ class SharedModel:
         now = self._clock()
         age = self._state.age
         own = Peer(self._me, self._config.name, self._state.own_steps, is_member=True)
-        members = [own, *self._peers.peers()]
+        self.observed = self._peers.peers()
+        members = [own, *self.observed]
         contributors = self.contributors
         # the last update, its exchange and a peer's goodbye can all fall between two observations
         were_training = contributors.are_training

@@ -140,6 +140,17 @@ def decode_seal(record: str) -> Seal:
 
 
 @dataclass(frozen=True, slots=True)
+class KnownMember:
+    """A peer that last trained `away_s` ago, and what it `stated` of this layout's classes."""
+
+    node: str
+    name: str
+    away_s: float
+    layout: str
+    stated: str
+
+
+@dataclass(frozen=True, slots=True)
 class Provenance:
     """When a model was taken, who trained it, and how good it is.
 
@@ -163,6 +174,7 @@ class Provenance:
         new_data_age: the age at which a member last got new training data; 0 if none has.
         data_mark: tells at a restart whether the node's training data have changed; never sent.
         training_time: in a checkpoint of gossip, what `TrainingTime.saved` has returned.
+        members: in such a checkpoint, the peers that are not given up; see `results/absences.py`.
     """
 
     at: float
@@ -184,6 +196,7 @@ class Provenance:
     new_data_age: int = 0
     data_mark: str = ""
     training_time: tuple[float, Mapping[str, float]] | None = None
+    members: tuple[KnownMember, ...] = ()
 
     @property
     def present(self) -> str:

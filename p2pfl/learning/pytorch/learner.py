@@ -38,9 +38,11 @@ from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, is_empty
 from p2pfl.learning.data.feed import Feed
-from p2pfl.learning.data.loader import Loader, rows_of, tensors_of
+from p2pfl.learning.data.loader import Loader, rows_of, targets_of, tensors_of
 from p2pfl.learning.loaded_task import LoadedTask
+from p2pfl.learning.partition import has_classes
 from p2pfl.learning.pytorch.device import Device, seeded
+from p2pfl.learning.pytorch.distillation import Distillation, with_odds
 from p2pfl.learning.pytorch.evaluation import Evaluator
 from p2pfl.learning.pytorch.loss import Forward, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
@@ -53,7 +55,16 @@ from p2pfl.learning.pytorch.weights import ModuleWeights, check_parameters
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import checked_update
-from p2pfl.ports import PROGRESS, Evaluation, Learner, State, Update, pack_json, unpack_json
+from p2pfl.ports import (
+    PROGRESS,
+    Evaluation,
+    Learner,
+    State,
+    Teacher,
+    Update,
+    pack_json,
+    unpack_json,
+)
 from p2pfl.support.pages import trim_heap
 
 if TYPE_CHECKING:
@@ -115,6 +126,9 @@ class TorchLearner(Learner):
         self._computing = Lock()
         self._moments = Moments()
         self._peak_rate = 0.0
+        self._teacher: Teacher | None = None
+        self._distillation: Distillation | None = None
+        self._counted, self._uncounted = np.zeros(0, np.intp), 0.0
         self._in_eval_mode = [layer for layer in module.modules() if not layer.training]
         self._set_training_mode()
         with user_errors("shared()", task.path):
@@ -173,6 +187,10 @@ class TorchLearner(Learner):
         """Whether the latest wait for the stream was in vain, and it has given nothing since."""
         feed = self._feed
         return self._has_run_dry and feed is not None and feed.is_waiting
+
+    def keep_classes(self, teacher: Teacher | None) -> None:
+        """Follow this teacher from the next step on."""
+        self._teacher = teacher
 
     def use_test(self, test: Data) -> None:
         """Evaluate on these data from now on; raises as `use`."""
@@ -287,6 +305,7 @@ class TorchLearner(Learner):
         if self._feed is not None and self._feed.skips_leftovers is None:
             self._try_stream(self._feed)
         self._has_run_dry = False
+        self._follow_teacher()
         self._load(weights)
         descend = None if momentum is None else self._weights.descent(momentum)
         optimizer = self._optimizer
@@ -333,6 +352,24 @@ class TorchLearner(Learner):
             self.moments.publish()
         self._capture(private)
         return replace(update, pushed=pushed)
+
+    def _follow_teacher(self) -> None:
+        teacher, known = self._teacher, self._distillation
+        if teacher is not None and known is not None and known.teacher.weights is teacher.weights:
+            known.teacher = teacher
+            return
+        self._distillation = known = None  # frees its values first
+        if teacher is not None:
+            self._load(teacher.weights)
+            self._distillation = Distillation(self._module, teacher)
+
+    def _count_classes(self, labels: NDArray[Any]) -> None:
+        if (rows := self.class_rows) is not None:
+            known = labels[(labels >= 0) & (labels < rows.size)].astype(np.intp)
+            self._counted = self._counted + np.bincount(known, minlength=rows.size)
+            is_whole = self._uncounted <= len(labels)  # until then, the last count holds too
+            self.class_rows = self._counted if is_whole else np.maximum(rows, self._counted)
+        self._uncounted -= len(labels)
 
     def _heed_cues(self) -> bool:
         """Take in the flows that have arrived; False if the cycle is to end instead."""
@@ -430,7 +467,10 @@ class TorchLearner(Learner):
         """The function that computes the gradients and the loss of the next step."""
         if self._private is not None:
             return partial(self._private, self._train)
-        return self._closure_of(next(self._batches), when)
+        batch = next(self._batches)
+        if self._uncounted > 0:  # a `Dataset` or a stream shows its labels only as it is read
+            self._count_classes(next(iter(tensors_of(targets_of(batch)))).cpu().numpy())
+        return self._closure_of(batch, when)
 
     def _closure_of(self, batch: Any, when: str) -> Callable[[], Loss]:
         return partial(self._device.in_pieces, batch, partial(self._backward, batch, when))
@@ -440,8 +480,12 @@ class TorchLearner(Learner):
         self._optimizer.zero_grad()
         total = 0.0
         for piece, share in pieces:
+            forward, odds = partial(self._forward, piece, "train_data()"), None
+            if self._distillation is not None:
+                with self._device.autocast():  # a block of its own, since it caches weights
+                    odds = self._distillation.odds(forward)
             with self._device.autocast():
-                result = self._forward(piece, "train_data()")
+                result = forward() if odds is None else with_odds(forward(), odds)
             is_queued = share == 1 and not result.loss.is_cpu
             if is_queued and not self._forward.is_unlabelled(result, batch):
                 torch.autograd.backward(self._device.scaler.scale(result.loss))
@@ -460,9 +504,17 @@ class TorchLearner(Learner):
         task = self._task
         loader = Loader(data, tuple, where) if isinstance(data, tuple) else data
         batch, pieces = self._evaluator.try_batch(loader, where)
-        _, rows, outputs, _, axis, _ = pieces[0]
+        _, rows, outputs, targets, axis, _ = pieces[0]
         if isinstance(data, tuple) and data[1].dtype.kind == "i" and not (task.loss or task.step):
             check_classes(int(data[1].max()), outputs.shape[axis], where)
+        may_distil = not (self._forward.is_own or self._plan or self._mechanism)
+        if where == "train_data()" and may_distil and has_classes(targets):
+            self._counted = np.zeros(outputs.shape[1], np.intp)
+            if self.class_rows is None:
+                self.class_rows = self._counted
+            self._uncounted = loader.samples or math.inf
+            if isinstance(data, tuple):
+                self._count_classes(data[1])
         values = sum(tensor.numel() for tensor in tensors_of(batch)) // rows_of(batch)
         values += _SMALL_MODEL_VALUES if outputs is None else outputs.size // rows
         return loader, values, pieces[-1][1]

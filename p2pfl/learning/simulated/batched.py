@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from itertools import groupby
-from typing import Protocol
+from typing import Any, Protocol, cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,7 +33,7 @@ from p2pfl.learning.simulated.jobs import STACK_MAX, STACK_MIN, Job, step_ranges
 from p2pfl.learning.task import Task, is_module, prepare
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, Arrays, checked_update
-from p2pfl.ports import Evaluation, Learner, Update
+from p2pfl.ports import Evaluation, Learner, Teacher, Update
 
 log = logging.getLogger(__name__)
 
@@ -122,6 +122,14 @@ class BatchedLearner(Learner):
         self._task, self._queue, self._rows = trainer.task, queue, rows
         self._batches = Batches(len(rows), self._task.batch_size, np.random.default_rng(seed))
         self._job: Job | None = None
+        self._teacher: Teacher | None = None
+        self._alone: Learner | None = None
+        self._seed = seed
+        self.class_rows, self.use_test = trainer.class_rows(rows), trainer.use_test
+
+    def keep_classes(self, teacher: Teacher | None) -> None:
+        """Follow this teacher from the next step on, outside the batch."""
+        self._teacher = teacher
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, new."""
@@ -133,6 +141,8 @@ class BatchedLearner(Learner):
 
     def begin(self, weights: Vector, steps: int, momentum: Vector | None) -> None:
         """Queue the job of the next `step`, which will have the same arguments; they are copied."""
+        if self._teacher is not None:
+            return
         if self._job is not None:
             self._queue.drop(self._job)  # of a process that was killed meanwhile
         push = np.zeros_like(weights) if momentum is None else momentum.copy()
@@ -146,6 +156,10 @@ class BatchedLearner(Learner):
             LearnerError: loss or weights became non-finite; other learners do not notice.
             TaskError: the user's code raised.
         """
+        if self._teacher is not None:
+            self._alone = self._alone or self._trainer.alone(self._rows, self._seed)
+            self._alone.keep_classes(self._teacher)
+            return self._alone.step(weights, steps, momentum)
         if self._job is None:
             self.begin(weights, steps, momentum)
         job, self._job = self._job, None
@@ -221,7 +235,23 @@ class BatchedTrainer:
         is_single = self.task.epochs or (needs_cues and self._single.cues is not None)
         if self._queue is not None and self._fills_batch(len(rows)) and not is_single:
             return BatchedLearner(self, self._queue, rows, seed)
+        return self.alone(rows, seed, mechanism)
+
+    def alone(
+        self, rows: NDArray[np.intp], seed: int, mechanism: Mechanism | None = None
+    ) -> Learner:
+        """Return the learner that a device with these rows would have."""
         return self._parts.learner(subset(self.train, rows), seed, mechanism=mechanism)
+
+    def class_rows(self, rows: NDArray[np.intp]) -> NDArray[np.intp] | None:
+        """Return that learner's `class_rows`."""
+        if (of_all := self._single.class_rows) is None or not isinstance(self.train, tuple):
+            return None
+        return np.bincount(self.train[1][rows], minlength=of_all.size)
+
+    def use_test(self, test: Data) -> None:
+        """Have `evaluate` use these data from now on."""
+        cast(Any, self._single).use_test(test)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Evaluate (d,) weights on the test data."""

@@ -72,6 +72,7 @@ class Contributors:
 
     Attributes:
         last: names by id of those who last trained together.
+        training: the ids of those who train at present.
         changes: the latest joins and departures of other members, oldest first.
         peer_updated_at: when another member was last seen to have taken steps.
     """
@@ -86,7 +87,7 @@ class Contributors:
         self._records: dict[str, _Record] = {}
         self._live = {me}
         self._here = {me}
-        self._training: set[str] = set()
+        self.training: set[str] = set()
         self._awaited = set(last)
         self._largest = len(last)
         self._sleep_from = self._sleep_until = -math.inf
@@ -102,7 +103,7 @@ class Contributors:
         silent = [
             n for n, r in known.items() if n not in here and r.steps and not peers.has_left(n)
         ]
-        self._records, self._training = {}, set()
+        self._records, self.training = {}, set()
         for member in members:
             node = member.node
             record = self._records[node] = known.get(node) or _Record("", 0, self._began_at)
@@ -114,7 +115,7 @@ class Contributors:
             if node in idle:
                 record.new_steps = record.updates = 0
             elif node in here and record.steps and not self._has_stalled(node, record, now):
-                self._training.add(node)
+                self.training.add(node)
             record.was_away |= node not in here
             if member.is_member != (node in self._live):
                 self.changes.append(Change(now, node, member.name, member.is_member))
@@ -170,12 +171,12 @@ class Contributors:
     @property
     def are_training(self) -> bool:
         """Whether nearly all that the swarm waits for train at present."""
-        return len(self._awaited & self._training) > QUORUM * len(self._awaited)
+        return len(self._awaited & self.training) > QUORUM * len(self._awaited)
 
     @property
     def missing(self) -> float:
         """The share of those that do not."""
-        return len(self._awaited - self._training) / max(len(self._awaited), 1)
+        return len(self._awaited - self.training) / max(len(self._awaited), 1)
 
     @property
     def have_trained(self) -> bool:

@@ -27,7 +27,7 @@ from p2pfl.learning.data.batches import Batches, swarm_seed
 from p2pfl.learning.numpy_learner import Floats, Views
 from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
-from p2pfl.ports import MODEL, Evaluation, Learner, State, Update, pack_json
+from p2pfl.ports import MODEL, Evaluation, Learner, State, Teacher, Update, pack_json
 from p2pfl.products.tables.cells.editions import Rule
 from p2pfl.products.tables.columns.table import Numbers, Table
 from p2pfl.products.tables.model import scores
@@ -75,6 +75,8 @@ _TINY = 1e-8
 _PRIVATE_ROWS_PER_RATE = 4000
 """Of embeddings: a site's rows times its epsilon."""
 _PRIVATE_RATE_MAX = 2.0
+_FEW_ROWS = 10
+"""Peers learn roughly the rows of each class, but no smaller count than this."""
 _RELOAD_S = 1.0
 _ROWS_AT_ONCE = 1024
 
@@ -99,6 +101,7 @@ class TableLearner(Learner):
     """
 
     is_plain_sgd = True
+    _teacher: Teacher | None = None
 
     def __init__(
         self,
@@ -149,6 +152,10 @@ class TableLearner(Learner):
         z[np.abs(z) < _TINY] = _TINY
         return checked_update(z - weights, losses, self._rate)
 
+    def keep_classes(self, teacher: Teacher | None) -> None:
+        """Follow this teacher from the next step on."""
+        self._teacher = teacher
+
     def predict_held_out(self, weights: Vector) -> Sum:
         """`Network.predict` for the rows whose labels are `examples.truth`."""
         with np.errstate(all="ignore"):
@@ -196,6 +203,9 @@ class TableLearner(Learner):
             _warn_of_bounds(self.spec, examples.table)
         self.examples = examples
         self.samples = len(train)
+        if (classes := len(self.spec.classes)) > 1:
+            rows = np.bincount(examples.targets[train].astype(np.intp), minlength=classes)
+            self.class_rows = np.where(rows > 0, np.maximum(rows, _FEW_ROWS), 0)
         self._batches = Batches(len(train), self._batch_rows, self._rng)
 
     def _steps(self, z: Vector, steps: int, momentum: Vector | None) -> Sum:
@@ -211,7 +221,7 @@ class TableLearner(Learner):
         kept = self._kept_share(views)
         losses = np.empty(steps)
         for step, batch in enumerate(_batches(examples, rows)):
-            losses[step] = self.network.gradient(views, *batch, gradient_views)
+            losses[step] = self.network.gradient(views, *batch, gradient_views, self._teacher)
             if (norm := math.sqrt(squared(gradient))) > _CLIP_NORM:
                 gradient *= _CLIP_NORM / norm
             if momentum is not None:

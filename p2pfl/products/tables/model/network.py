@@ -12,8 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
-from p2pfl.learning.numpy_learner import MLP, Floats, Views, cross_entropy
+from p2pfl.learning.numpy_learner import MLP, Floats, Views, cross_entropy, distil
 from p2pfl.learning.private.private import Sum, clip_factors
+from p2pfl.ports import Teacher
 from p2pfl.products.tables.model.encoding import Buckets, Encoder, blocks
 from p2pfl.products.tables.spec.spec import NumberLabel, Spec
 
@@ -92,11 +93,24 @@ class Network:
         return np.asarray(odds / odds.sum(axis=1, keepdims=True))
 
     def gradient(
-        self, weights: Views, x: Floats, buckets: Buckets, y: Targets, out: Views
+        self,
+        weights: Views,
+        x: Floats,
+        buckets: Buckets,
+        y: Targets,
+        out: Views,
+        teacher: Teacher | None = None,
     ) -> float:
         """Write the gradient of a batch's mean loss into all of `out`, and return that loss."""
         *values, error = self._activations(weights, x, buckets)
         loss = self._loss(error, y)
+        if teacher is not None:
+            scores = self._activations(self.layout.views(teacher.weights), x, buckets)[-1]
+            if error.shape[1] == 1:  # a single logit stands for the second of two classes
+                scores = np.c_[np.zeros_like(scores), scores]
+            more = np.zeros_like(scores)
+            distil(more, y.astype(np.int64), scores, teacher.classes)
+            error += more[:, -error.shape[1] :]
         if buckets.size:
             out[BUCKETS].fill(0)
             np.add.at(out[BUCKETS], buckets, BUCKET_HEIGHT * error[:, None])
