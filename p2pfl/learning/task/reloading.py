@@ -39,6 +39,7 @@ class Reloading(Wrapper):
 
     Attributes:
         generators: as in `call_data`.
+        test: the test data in use.
     """
 
     def __init__(self, inner: Learner, parts: LoadedTask, shard: Shard | None, train: Data) -> None:
@@ -55,12 +56,12 @@ class Reloading(Wrapper):
         self._shard = shard
         self._known = fingerprints(train)
         self._test_mark = count(parts.test), digest_of(parts.test)
-        self._has_test = not is_empty(parts.test)
+        self.test = parts.test
 
     @property
     def evaluation_steps(self) -> float | None:
         """See `Learner`; a user's learner need not know what to do without test data."""
-        return getattr(self._inner, "evaluation_steps", 0.0) if self._has_test else None
+        return getattr(self._inner, "evaluation_steps", 0.0) if not is_empty(self.test) else None
 
     def reload(self) -> str:
         """Use what the data functions give now; describe the change of the training data."""
@@ -90,7 +91,7 @@ class Reloading(Wrapper):
         given, _ = call_data(task, "test_data", copy(self._test_generators))
         test = checked(task, "test_data", given, self._schema)[0]
         if is_empty(test):
-            self._refuse_loss("test_data", had_samples=self._has_test)
+            self._refuse_loss("test_data", had_samples=not is_empty(self.test))
             return False
         mark = count(test), digest_of(test)
         is_other = mark != self._test_mark
@@ -102,7 +103,7 @@ class Reloading(Wrapper):
             )
         with user_errors("test_data()", task.path):
             self._inner.use_test(test)
-        self._test_mark, self._has_test = mark, True
+        self._test_mark, self.test = mark, test
         return is_other
 
     def _use_anew(self) -> Data:

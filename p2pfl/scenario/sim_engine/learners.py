@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import cast
 
 import numpy as np
@@ -32,6 +33,7 @@ from p2pfl.learning.simulated.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.learning.task.loading import owners_of
+from p2pfl.learning.task.reloading import Reloading
 from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Evaluation, Learner, State
 from p2pfl.scenario.engine.epochs import ends_by_epochs
@@ -39,11 +41,17 @@ from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.engine.tables import SimulatedTables, products
 from p2pfl.scenario.sim_engine.curious import Curious
 from p2pfl.scenario.sim_engine.growing import GrowingData
+from p2pfl.scenario.sim_engine.own_test import with_own_test
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.sim.world import World
 
 NO_CLASSES = "task.partition is iid, since the task has no classes"
+COMMON_TARGET = "stop.target_accuracy goes by the common test set, which devices may not have"
+COMMON_CHOICE = (
+    "while members were missing, nodes chose their model by the common test set; devices that hold "
+    "out their own samples may serve a worse one"
+)
 
 _RATE = 0.02
 _INITIAL_AGE = 1000
@@ -61,6 +69,7 @@ class Learners:
         budgets: of private nodes by index; they outlive crashes and wiped disks.
         initial: (n, d) the models that averaging begins with; None for other tasks.
         may_end: the task's epochs end the run.
+        has_common_test: nodes score their models on all test data, and not on a part like theirs.
 
     Raises:
         TaskError: the task or its data cannot be used.
@@ -81,7 +90,7 @@ class Learners:
         self._config = scenario.node
         self._faults: set[str] = set()
         self._without_data = scenario.without_data
-        self.may_end = False
+        self.may_end = self.has_common_test = False
         self.has_data = spec.name not in MODELLED
         if spec.name in MODELLED:
             if self._trains in poison.KINDS:
@@ -169,8 +178,22 @@ class Learners:
         self._notes += [one for one in unused_by(learner, self._config) if one not in self._notes]
         if learner.has_private:
             self._personal[index] = learner
+        learner = self._with_own_test(index, learner)
         is_idle = index in self._byzantine and self._trains == "idle"
         return cast(Learner, poison.Idle(learner)) if is_idle else learner
+
+    def _with_own_test(self, index: int, learner: Learner) -> Learner:
+        trainer, own = self._trainer, learner
+        if (trainer or self._growing) is None or learner.plan is not None:
+            return learner  # a table has its own test rows, and no score decides a run by epochs
+        if self._config.stop.target_accuracy:
+            self._notes += [COMMON_TARGET] * (COMMON_TARGET not in self._notes)
+        elif isinstance(learner, Reloading):
+            own = with_own_test(learner, partial(getattr, learner, "test"), None)
+        elif trainer is not None and isinstance(trainer.train, tuple):
+            own = with_own_test(learner, lambda: trainer.test, trainer.train[1][self._rows[index]])
+        self.has_common_test |= own is learner
+        return own
 
     def _mechanism(self, index: int, seed: int) -> Mechanism | None:
         if not self._privacy.is_on:

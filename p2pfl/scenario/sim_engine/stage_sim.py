@@ -24,6 +24,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import Part
+from p2pfl.core.results.provenance import choose
 from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.node import Node
@@ -35,7 +36,7 @@ from p2pfl.scenario.engine.run import Run, Show, first_exception
 from p2pfl.scenario.load import common_config, topology_rules
 from p2pfl.scenario.replay import EventLog, LoggedEvent
 from p2pfl.scenario.sim_engine.hosts import HostStage
-from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.learners import COMMON_CHOICE, Learners
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.scenario import SWARM
 from p2pfl.scenario.spec.selectors import ByName
@@ -249,6 +250,7 @@ class SimulatedStage(HostStage):
     ) -> None:
         super().__init__(scenario, world, recorder)
         self._learners = learners
+        self._chose_by_common_test = False
         self.may_end = learners.may_end
         if self.may_end:
             world.on_finished = self._on_end
@@ -271,6 +273,8 @@ class SimulatedStage(HostStage):
     def sample(self) -> Sample:
         """Take an exact sample of the honest nodes."""
         up = self._honest_up()
+        if self._learners.has_common_test and any(map(_chooses_by_score, up.values())):
+            self._chose_by_common_test = True
         results = {at: node.result(sealed=False).weights for at, node in up.items()}
         results |= {at: final.weights for at, final in self._final.items()}
         handed_out = _stacked(list(results.values()))
@@ -291,7 +295,11 @@ class SimulatedStage(HostStage):
         """See `HostStage`."""
         learners, names, models = self._learners, self._scenario.names, self.models()
         return {
-            "notes": [*learners.notes(models), *partial_seals(self._final, names)],
+            "notes": [
+                *learners.notes(models),
+                *partial_seals(self._final, names),
+                *[COMMON_CHOICE] * self._chose_by_common_test,
+            ],
             "models": ByName({names[at]: learners.arrays(at, one) for at, one in models.items()}),
             "latest_accuracy": self.latest_accuracy(),
             "records_read": self._curious and self._curious.records_read,
@@ -349,6 +357,14 @@ class SimulatedStage(HostStage):
             for flow in _flows_in_flight(host, by_id):
                 total -= flow
         return float(np.linalg.norm(total)) / len(hosts)
+
+
+def _chooses_by_score(node: Node) -> bool:
+    """Whether a node would hand out another model if it had no test data."""
+    if node.keeper is None or (shared := node.keeper.shared.described()) is None:
+        return False
+    blind = choose(node.keeper.latest(), replace(shared, score=None), None, None)
+    return blind.name != node.result(sealed=False).name
 
 
 def _stacked(models: Sequence[Vector]) -> Vector:
