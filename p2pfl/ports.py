@@ -117,12 +117,15 @@ class Teacher:
     """An earlier model, from which a classifier distils the classes of absent members.
 
     With q as its probabilities of those classes, and 0 for the others, the target of a row is
-    q + (1 - sum q) one_hot(y).
+    q + (1 - sum q) one_hot(y). If it gives y less than `UNKNOWN_BELOW`, q is halved: it takes the
+    rows of a new class for others, and would keep that class from being learnt.
 
     Attributes:
         weights: (d,) float32, which nobody changes.
         classes: (classes,) marks those to keep.
     """
+
+    UNKNOWN_BELOW = 0.01
 
     weights: Vector
     classes: NDArray[np.bool_]

@@ -214,7 +214,9 @@ def cross_entropy(scores: Floats, y: Classes) -> Any:
 def distil(error: Floats, y: Classes, scores: Floats, classes: NDArray[np.bool_]) -> None:
     """Turn the gradient of `cross_entropy` into that for a `Teacher` with these scores."""
     odds = np.exp(scores - scores.max(axis=1, keepdims=True))
-    odds *= classes / (len(y) * odds.sum(axis=1, keepdims=True))
+    odds /= odds.sum(axis=1, keepdims=True)
+    odds[odds[np.arange(len(y)), y] < Teacher.UNKNOWN_BELOW] /= 2
+    odds *= classes / len(y)
     error -= odds
     error[np.arange(len(y)), y] += odds.sum(axis=1)
 

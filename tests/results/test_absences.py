@@ -178,11 +178,11 @@ def test_a_step_follows_the_teacher_in_the_kept_classes_alone(kind):
     plain = learner.step(zero, 1, None)
     assert learner.class_rows.tolist() == [4, 4, 0]
     earlier = zero.copy()
-    learner.layout.views(earlier)["bias"][:] = np.log([0.1, 0.3, 0.6])
+    learner.layout.views(earlier)["bias"][:] = np.log([0.005, 0.395, 0.6])
     learner.keep_classes(Teacher(earlier, np.array([False, False, True])))
     update = learner.step(zero, 1, None)
     moved = learner.layout.views(update.delta / update.learning_rate)
-    errors = [0, 0, 0.6] + 0.4 * np.eye(3)[y] - 1 / 3
+    errors = np.array([[0.7, 0, 0.3], [0, 0.4, 0.6]])[y] - 1 / 3  # class 0 is new to the teacher
     weight = moved["weight"] if isinstance(learner, NumpyLearner) else moved["weight"].T
     assert weight == pytest.approx(x.T @ errors / 8, abs=1e-5)
     learner.keep_classes(None)

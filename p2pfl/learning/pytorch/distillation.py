@@ -29,8 +29,11 @@ class Distillation:
     def odds(self, forward: Callable[[], Result]) -> Tensor:
         """Return the teacher's (n, classes) probabilities, with 0 for classes that are not kept."""
         with torch.no_grad(), self._as_teacher():
-            outputs: Tensor = forward().outputs
-        return outputs.float().softmax(1) * torch.tensor(self.teacher.classes).to(outputs.device)
+            result = forward()
+        odds: Tensor = result.outputs.float().softmax(1)
+        is_unknown = _of_labels(odds, result) < Teacher.UNKNOWN_BELOW
+        classes = torch.from_numpy(self.teacher.classes).to(odds.device)
+        return torch.where(is_unknown, odds / 2, odds) * classes
 
     @contextmanager
     def _as_teacher(self) -> Iterator[None]:
@@ -53,9 +56,13 @@ class Distillation:
         return [(name, one) for name, one in named if name in self._names]
 
 
+def _of_labels(values: Tensor, result: Result) -> Tensor:
+    return values.gather(1, result.targets.long().clamp(min=0)[:, None])
+
+
 def with_odds(result: Result, odds: Tensor) -> Result:
     """Give a cross entropy the gradient of the teacher's targets; it keeps its value."""
     outputs, has_label = result.outputs.float(), result.targets >= 0
-    of_label = outputs.gather(1, result.targets.long().clamp(min=0)[:, None])
+    of_label = _of_labels(outputs, result)
     more = ((odds * (of_label - outputs)).sum(1) * has_label).sum() / has_label.sum()
     return result._replace(loss=result.loss + (more - more.detach()))
