@@ -178,13 +178,14 @@ class Learners:
         self._notes += [one for one in unused_by(learner, self._config) if one not in self._notes]
         if learner.has_private:
             self._personal[index] = learner
-        learner = self._with_own_test(index, learner)
         is_idle = index in self._byzantine and self._trains == "idle"
         return cast(Learner, poison.Idle(learner)) if is_idle else learner
 
-    def _with_own_test(self, index: int, learner: Learner) -> Learner:
-        trainer, own = self._trainer, learner
-        if (trainer or self._growing) is None or learner.plan is not None:
+    def of_node(self, index: int, starts: int, *, needs_cues: bool) -> Learner:
+        """As `create`, but the learner evaluates only on test rows that its device could have."""
+        learner = self.create(index, starts, needs_cues=needs_cues)
+        trainer, own = self._trainer, None
+        if (trainer or self._growing) is None or learner.plan or not learner.has_data:
             return learner  # a table has its own test rows, and no score decides a run by epochs
         if self._config.stop.target_accuracy:
             self._notes += [COMMON_TARGET] * (COMMON_TARGET not in self._notes)
@@ -192,8 +193,8 @@ class Learners:
             own = with_own_test(learner, partial(getattr, learner, "test"), None)
         elif trainer is not None and isinstance(trainer.train, tuple):
             own = with_own_test(learner, lambda: trainer.test, trainer.train[1][self._rows[index]])
-        self.has_common_test |= own is learner
-        return own
+        self.has_common_test |= own is None
+        return own or learner
 
     def _mechanism(self, index: int, seed: int) -> Mechanism | None:
         if not self._privacy.is_on:

@@ -7,6 +7,7 @@ that no device could see. The trace is still measured on all test rows.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, cast
 
 import numpy as np
@@ -16,11 +17,12 @@ from p2pfl.core.parameters import Vector
 from p2pfl.learning.data.data import Data, is_empty
 from p2pfl.learning.partition import has_classes
 from p2pfl.ports import Evaluation, Learner, Wrapper
-from p2pfl.sim.host import Batchable
 
 
-def with_own_test(learner: Learner, test: Callable[[], Data], y: NDArray[Any] | None) -> Learner:
-    """Return an `OwnTest`, or the learner itself if its test data cannot be divided by class.
+def with_own_test(
+    learner: Learner, test: Callable[[], Data], y: NDArray[Any] | None
+) -> Learner | None:
+    """Return the node's learner; None if the test data cannot be divided by class.
 
     Args:
         test: returns the common test data.
@@ -28,34 +30,34 @@ def with_own_test(learner: Learner, test: Callable[[], Data], y: NDArray[Any] | 
     """
     is_counted = learner.class_rows is not None or learner.awaits_data
     if not (hasattr(learner, "use_test") and (is_counted if y is None else has_classes(y))):
-        return learner
+        return None
     if not (isinstance(common := test(), tuple) and (is_empty(common) or has_classes(common[1]))):
-        return learner
-    wrapped = OwnTest(learner, test, None if y is None else np.bincount(y[y >= 0]))
-    if isinstance(learner, Batchable):  # that check does not look through a wrapper
-        vars(wrapped)["begin"] = learner.begin
-    return cast(Learner, wrapped)
+        return None
+    counts = None if y is None else np.bincount(y[y >= 0])
+    own = cast(Learner, Wrapper(learner)) if learner.has_private else learner  # the trace uses it
+    vars(own)["evaluate"] = partial(_evaluate, learner, learner.evaluate, test, counts)
+    return own
 
 
-class OwnTest(Wrapper):
-    """A learner that evaluates on test rows in the proportions of its own classes."""
-
-    def __init__(self, inner: Learner, test: Callable[[], Any], rows: NDArray[Any] | None) -> None:
-        super().__init__(inner)
-        self._test, self._rows = test, rows
-
-    def evaluate(self, weights: Vector) -> Evaluation:
-        """Score the weights, and leave the inner learner with the common test data."""
-        counts = self._inner.class_rows if self._rows is None else self._rows
-        (x, y), rows = self._test(), []
-        if counts is not None and counts.any() and len(y):
-            scale = np.bincount(y[y >= 0], minlength=1).max() / counts.max()
-            for one, count in enumerate(counts):
-                rows += np.flatnonzero(y == one)[: round(scale * count)].tolist()
-        if not rows:
-            return Evaluation(np.nan, None, 0)
-        self._inner.use_test((x[rows], y[rows]))
-        try:
-            return cast(Evaluation, self._inner.evaluate(weights))
-        finally:
-            self._inner.use_test((x, y))
+def _evaluate(
+    learner: Any,
+    evaluate: Callable[[Vector], Evaluation],
+    test: Callable[[], Any],
+    counts: NDArray[Any] | None,
+    weights: Vector,
+) -> Evaluation:
+    """Score on test rows in the proportions of the own classes, and put the common ones back."""
+    counts = learner.class_rows if counts is None else counts
+    x, y = test()
+    rows: list[int] = []
+    if counts is not None and counts.any():
+        scale = np.bincount(y[y >= 0], minlength=1).max() / counts.max()
+        for one, count in enumerate(counts):
+            rows += np.flatnonzero(y == one)[: round(scale * count)].tolist()
+    if not rows:
+        return Evaluation(np.nan, None, 0)
+    learner.use_test((x[rows], y[rows]))
+    try:
+        return evaluate(weights)
+    finally:
+        learner.use_test((x, y))

@@ -150,7 +150,7 @@ class Simulation:
         is_stepwise = scenario.nodes <= STEPWISE_NODES
         config, create = _node_config(scenario), None
         if not callable(learners):  # loading a model may take threads
-            create = outside()(partial(learners.create, needs_cues=is_stepwise))
+            create = outside()(partial(learners.of_node, needs_cues=is_stepwise))
             if learners.may_end:  # as on devices; on a thin line, statuses put the end off
                 config = config.model_copy(update={"seal": True, "status": config.status})
         self.world = World(

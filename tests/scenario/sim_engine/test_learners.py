@@ -122,3 +122,13 @@ def test_rate_and_batch_size_of_the_scenario_replace_the_tasks_own() -> None:
 def test_more_nodes_than_the_data_can_serve_is_a_clear_error() -> None:
     with pytest.raises(TaskError), learners(nodes=5000, name="digits-numpy"):
         pass
+
+
+def test_a_node_scores_only_classes_that_it_has_and_the_trace_all() -> None:
+    with learners(nodes=5, name="digits-numpy", partition="classes:2") as found:
+        learner = found.of_node(0, 0, needs_cues=False)
+        x = learner.initial()
+        x += learner.step(x, 100, None).delta
+        own, common = learner.evaluate(x), found.evaluate(0, x)
+        assert common.accuracy < 0.25 < 0.9 < own.accuracy
+        assert (own.has_all_classes, common.has_all_classes) == (False, True)
