@@ -169,9 +169,10 @@ class Absences:
         """
         members, shared, now = self._members, self._shared, self._node.clock()
         for one in here:
-            is_heard = self._node.peers.heard_at(one, now) > self._copied_at
-            if not is_heard or members[one].steps == members[one].steps_in_copy:
+            if members[one].steps == members[one].steps_in_copy:
                 return
+        if any(self._node.peers.heard_at(one, now) <= self._copied_at for one in here):
+            return
         for one in here:
             members[one].steps_in_copy = members[one].steps
         self._copy, self._next_copy, self._copied_at = self._next_copy, None, now

@@ -20,22 +20,16 @@ class Stopwatch:
 
     def start(self) -> None:
         """A piece of work begins."""
-        self._read()
-        self._running += 1
-
-    def stop(self) -> None:
-        """One has ended."""
-        self._read()
-        self._running -= 1
-
-    def __enter__(self) -> None:
-        self.start()
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
-
-    def _read(self) -> None:
         now = self._clock()
         if self._running:
             self.seconds += now - self._read_at
-        self._read_at = now
+        self._read_at, self._running = now, self._running + 1
+
+    def stop(self, *_: object) -> None:
+        """One has ended."""
+        now = self._clock()
+        if self._running:
+            self.seconds += now - self._read_at
+        self._read_at, self._running = now, self._running - 1
+
+    __enter__, __exit__ = start, stop

@@ -76,6 +76,8 @@ from p2pfl.core.wire.messages import (
     Synced,
 )
 
+_CARRIED = dict.fromkeys((NEAR, TERNARY), near.CARRIED)
+"""The share of a mixing weight that takes effect in a codec, where that is not all of it."""
 _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
 _WEIGHT_SEEN_MIN = 0.01
@@ -164,27 +166,25 @@ class GossipState(Replica):
 
     def can_initiate(self) -> bool:
         """Whether one more exchange may be in flight."""
-        if self.catching_up.is_behind or self.is_downloading:
+        if self.catching_up.is_behind or self.catching_up.is_downloading:
             return False
         most = self._config.max_in_flight
-        return self._request_weight() > 0 and len(self.open_exchanges.in_flight) < most
+        weight = self._budget.request_weight(self._reserved())
+        return weight > 0 and len(self.open_exchanges.in_flight) < most
 
     def open(self, peer: str, now: float) -> OpenExchange:
         """Open an exchange with `peer` and reserve its weight; requires `can_initiate`."""
         exchange = self.open_exchanges.open(
-            peer, self.own_steps, self.lineage, self._request_weight(), now
+            peer, self.own_steps, self.lineage, self._budget.request_weight(self._reserved()), now
         )
         exchange.clip = self.filter.request_clip()
         return exchange
 
     def max_reply_weight(self) -> float:
         """Return the largest mixing weight available for a reply; 0 if it is negligible."""
-        if self.is_downloading:
+        if self.catching_up.is_downloading:
             return 0.0
         return self._budget.max_reply_weight(self._reserved())
-
-    def _request_weight(self) -> float:
-        return self._budget.request_weight(self._reserved())
 
     def _reserved(self) -> float:
         """Return the weight that exchanges in flight reserve; without any, renew the budget."""
@@ -196,7 +196,7 @@ class GossipState(Replica):
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""
         exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.data.nbytes
-        exchange.age, exchange.carried = snapshot.age, _carried(snapshot.encoded)
+        exchange.age, exchange.carried = snapshot.age, _CARRIED.get(snapshot.encoded.codec, 1.0)
         if snapshot.encoded.codec == NEAR:
             exchange.ranges = near.asked_ranges(snapshot.encoded.data).copy()
         lag_cycles = self.times.of(exchange.peer).lag_cycles
@@ -282,6 +282,8 @@ class GossipState(Replica):
 
     def _is_found_stale(self, exchange: OpenExchange, others_age: int) -> bool:
         """Whether a peer has declined our model as a sleeper's, and not as a newcomer's."""
+        if self.staleness.is_for_sleepers and self.staleness.time.keeps_up_with(exchange.peer):
+            return False  # only the request was late
         was_new = generations.is_behind(exchange.age, others_age, self.staleness.catch_up_ratio)
         return not was_new and self.staleness.weight(self.age, others_age) < 1
 
@@ -432,7 +434,9 @@ class GossipState(Replica):
             Steps(self.age, self.own_steps, self.cycle_steps),
             Steps(request.age, request.own_steps, request.cycle_steps),
             self.surroundings,
-            share=1.0 if is_whole else _carried(payload) * payload.size / self.x.size,
+            share=1.0
+            if is_whole
+            else _CARRIED.get(payload.codec, 1.0) * payload.size / self.x.size,
             delay=request.lag_cycles,
             delay_s=max(self.times.of(peer).small.mean_s, request.lag_cycles * self.cycle_s),
             now=now,
@@ -491,7 +495,7 @@ class GossipState(Replica):
         weight *= self.staleness.mixing_factor(self.age, request.age, delay)
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models
-        carried = _carried(request.payload)
+        carried = _CARRIED.get(request.payload.codec, 1.0)
         weight = min(weight, request.weight, self.max_reply_weight() / carried) * admitted.scale
         if weight == 0:
             return self._put_off(peer, incarnation, request, _BUSY_RETRY_S, now)
@@ -554,7 +558,7 @@ class GossipState(Replica):
 
     def _count(self, peer: str, flow: Flow, peers_pace: float, own_steps: int) -> None:
         """Announce a flow that mixes the model as it was after so many own steps."""
-        weight = min(flow.weight, 1) * _carried(flow.payload)
+        weight = min(flow.weight, 1) * _CARRIED.get(flow.payload.codec, 1.0)
         self.rule.on_flow(peers_pace, weight * flow.payload.size / self.x.size)
         if (repeats := self.link_policy.repeats).applies:
             moved = 1 + min(flow.mass_ratio, 1 / flow.mass_ratio)  # the heavier end takes less
@@ -573,7 +577,7 @@ class GossipState(Replica):
             # is an average of the own model, which no peer can move farther than the model itself.
             reach = 1.0
         else:  # a tiny weight would blow up the flow's rounding
-            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _carried(payload)
+            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _CARRIED.get(payload.codec, 1.0)
             reach = self.surroundings.share_of_others(peer, nodes) / weight
         watcher = self.mean.watch(
             self.x,
@@ -610,11 +614,6 @@ class GossipState(Replica):
         self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
         self.reply_cache.expire(now)
         return self.open_exchanges.expire(now)
-
-
-def _carried(payload: Encoded) -> float:
-    """Return the share of a mixing weight that takes effect in a request's or a flow's codec."""
-    return near.CARRIED if payload.codec in (NEAR, TERNARY) else 1.0
 
 
 def _as_rule(

@@ -322,7 +322,7 @@ class Replica:
 
     def should_catch_up(self, others_age: int) -> bool:
         """Whether a peer's model has far more steps; any more suffice while this node is behind."""
-        return self.catching_up.is_due(self.age, others_age)
+        return others_age > self.age and self.catching_up.is_due(self.age, others_age)
 
     def _raise_age(self, age: int) -> None:
         """Raise the age to that of a mixed-in model, as far as that is plausible."""

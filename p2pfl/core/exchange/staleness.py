@@ -6,7 +6,7 @@ So a stale model x first catches up with its peer's v, alone, and is averaged on
     x = v + s (x - v)       s falls from 1 to 0 with the cycles that x has missed
 
 `Staleness.judge` decides s, and has all conditions. A newcomer's model is replaced. Any other is
-discounted only if its node has slept, which the models' training times tell (`training_time.py`).
+discounted only if its node has slept, which the models' training times tell (`TrainingTime`).
 
 That is the rule `catch-up`. Any other (`staleness_rules.py`) gives s for every model that is more
 than a few cycles behind, whatever the cause, and also scales the mixing weight of each exchange.
@@ -16,13 +16,15 @@ Ages as weights: Hegedűs, Danner, Jelasity, DAIS 2019.
 
 from __future__ import annotations
 
+import math
+import struct
+from collections.abc import Mapping
 from typing import NamedTuple
 
 import numpy as np
 
 from p2pfl.config import GossipConfig
 from p2pfl.core.exchange.staleness_rules import RULES, STALE_AGE, Lag, catch_up
-from p2pfl.core.exchange.training_time import TrainingTime
 from p2pfl.core.exchange.weighting import Surroundings
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import put_bounded
@@ -36,6 +38,13 @@ it. Where they keep its classes, it takes a half."""
 DOWNLOAD_MODELS = 20
 """A model that travels in parts is downloaded only after an absence in which one part a cycle would
 have carried so many models, or that was a large part of all its training."""
+
+_EXTENSION = "time"
+_FORMAT = struct.Struct("<Qdf")
+_SECONDS_MAX = 1e10
+_TICK_MAX_S = 0.5
+"""A node that misses its ticks for longer is frozen or asleep."""
+_STRANGER = ""
 
 
 class Steps(NamedTuple):
@@ -131,18 +140,18 @@ class Staleness:
         """
         self._cycle_steps = max(ours.per_cycle, theirs.per_cycle, 1)
         ages = min(ours.age, theirs.age), max(ours.age, theirs.age)
-        lag = self._lag_of_request(ours.age, theirs.age, delay)
         has_slept = self._has_slept(peer, ours, theirs, delay_s, now)
         was_discounted = self._was_discounted.pop(peer, False)
-        if is_behind(*ages, self.catch_up_ratio):
+        if ours.age != theirs.age and is_behind(*ages, self.catch_up_ratio):
             return 0.0  # it is a newcomer's, or from before a restore
+        if self.is_for_sleepers and not has_slept:
+            return 1.0  # it is current, from a slow device, or from the other side of a split
+        lag = self._lag_of_request(ours.age, theirs.age, delay)
         if AWAKE_SHARE * lag.missed <= 1 + self._config.fresh_cycles:
             return 1.0
         if was_discounted:
             return 1.0  # its node could not catch up, or has other rules
         if self.is_for_sleepers:
-            if not has_slept:
-                return 1.0  # it is from a slow device, or from the other side of a split
             if share < 1 and share * lag.missed < DOWNLOAD_MODELS and lag.age_ratio >= STALE_AGE:
                 return 1.0  # a nap is not worth a download
             mass = swarm.mass_share(peer if theirs.age < ours.age else None)
@@ -174,6 +183,100 @@ class Staleness:
         longest = max(before[old].per_cycle, steps[old].per_cycle, 1)
         could = (steps[old].own - before[old].own) / longest
         return ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
+
+
+class Reading(NamedTuple):
+    """A model's age and time, and for how long it has trained since it last met one peer."""
+
+    age: int
+    seconds: float
+    apart_s: float
+
+
+class TrainingTime:
+    """A logical clock of the seconds for which a model has been in training.
+
+    Ages do not tell a sleeper from a slow device, or from the slower side of a split. This clock
+    does, since it runs equally fast wherever a node is awake and may train. A node that reaches the
+    age of a peer's model takes that model's time too. No devices' clocks are compared.
+
+    Args:
+        limit: how many peers are remembered.
+
+    Attributes:
+        stated: the reading that came with the latest weights, by their sender.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self.stated: dict[str, Reading] = {}
+        self._limit = limit
+        self._seconds = self._lived_s = 0.0  # the latter omits what the node has slept through
+        self._met_at = {_STRANGER: 0.0}
+        self._read_at, self._runs_until = 0.0, -math.inf
+        self._ahead: Reading | None = None
+        self._was_replaced = False
+
+    def tick(self, now: float) -> None:
+        """Keep the clock running; call it several times a second while the node may train."""
+        self.read(_STRANGER, 0, now)
+        self._runs_until = now + _TICK_MAX_S
+
+    def read(self, peer: str, age: int, now: float) -> Reading:
+        """Return the reading of the own model, which has this age, for a peer."""
+        passed_s = max(min(now, self._runs_until) - self._read_at, 0.0)
+        self._read_at = now
+        self._seconds += passed_s
+        self._lived_s += passed_s
+        if (ahead := self._ahead) is not None and ahead.age <= age:
+            jump_s = max(ahead.seconds - self._seconds, 0.0)
+            self._seconds += jump_s
+            if not self._was_replaced:
+                # A running clock jumps when a split heals. That counts twice, so that the rest of
+                # this node's side seems to have missed half of the time at most, and is averaged.
+                self._lived_s += jump_s * (2 if now < self._runs_until else 1)
+            self._ahead, self._was_replaced = None, False
+        return Reading(age, self._seconds, self._lived_s - self._met_at.get(peer, 0.0))
+
+    def on_met(self, peer: str) -> None:
+        """Note an exchange with a peer."""
+        if peer in self._met_at:
+            self._met_at[peer] = self._lived_s
+        else:
+            put_bounded(self._met_at, peer, self._lived_s, self._limit)
+
+    def keeps_up_with(self, peer: str) -> bool:
+        """Whether the reply that has just come from a peer shows that this node has not slept."""
+        return peer in self.stated and self.stated[peer].seconds < self._seconds + _TICK_MAX_S
+
+    def on_replaced(self) -> None:
+        """Note that the model has caught up with a peer's."""
+        self._was_replaced = True
+
+    def extensions(self, peer: str, age: int, now: float) -> dict[str, bytes]:
+        """Return what goes with the own weights to a peer."""
+        return {_EXTENSION: _FORMAT.pack(*self.read(peer, age, now))}
+
+    def on_weights(self, peer: str, extensions: Mapping[str, bytes], age: int, now: float) -> None:
+        """Take what has come with a peer's weights, while the own model has this age."""
+        data = extensions.get(_EXTENSION, b"")
+        told = Reading(*_FORMAT.unpack(data)) if len(data) == _FORMAT.size else None
+        self.stated = {}
+        if told and 0 <= told.seconds < _SECONDS_MAX and 0 <= told.apart_s < _SECONDS_MAX:
+            self.stated = {peer: told}
+            if self._ahead is not None:
+                self.read(peer, age, now)
+            if told.seconds > self._seconds:
+                self._ahead = told
+
+    def saved(self, age: int, now: float) -> tuple[float, dict[str, float]]:
+        """Return the seconds, and those apart from each peer; the empty id stands for any other."""
+        own = self.read(_STRANGER, age, now)
+        return own.seconds, {peer: self._lived_s - at for peer, at in self._met_at.items()}
+
+    def restore(self, seconds: float, apart_s: Mapping[str, float]) -> None:
+        """Continue from what `saved` has returned."""
+        self._seconds, self._lived_s = seconds, max(apart_s.values(), default=0.0)
+        self._met_at |= {peer: self._lived_s - one for peer, one in apart_s.items()}
 
 
 def caught_up(own: Vector, fresh: Vector, kept: float) -> Vector:

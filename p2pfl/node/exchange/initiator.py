@@ -213,9 +213,10 @@ class Initiator:
             norm = state.distances.update_norm
             return policy.repeats.is_needless(peer, choice, part, state.own_steps, norm)
 
-        if policy.repeats.applies and not policy.needs_whole(peer) and is_needless(b""):
+        needs_whole = policy.needs_whole(peer)
+        if policy.repeats.applies and not needs_whole and is_needless(b""):
             return Attempt.MIXED
-        if policy.needs_whole(peer) or (choice.share == 1 and size <= PART_VALUES):
+        if needs_whole or (choice.share == 1 and size <= PART_VALUES):
             return await self._exchange_part(peer, choice.codec, b"")
         codec, share, _ = policy.on_partial_exchange(choice)
         left, best = share * size, Attempt.NOTHING

@@ -54,7 +54,8 @@ class Neighbourhood:
 
     def share_of_others(self, peer: str, nodes: int) -> float:
         """Return the neighbours' share of the mass; a member without data holds a mean itself."""
-        if self.learner.awaits_data or not (self.learner.has_data and self.peers.has_data(peer)):
+        both_have_data = self.learner.has_data and self.peers.claim_of(peer).has_data
+        if self.learner.awaits_data or not both_have_data:
             return 1.0
         masses = self.masses.now
         return 1 - masses.own / (masses.own + (nodes - 1) * masses.usual)

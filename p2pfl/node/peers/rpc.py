@@ -89,7 +89,7 @@ _DATA_EXTENSION = "data"
 _AGE_BYTES = 8
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _WITH_SETTINGS = Exchange, Pull, Probe, Ack
-_WITH_TIME = Exchange, Flow, CatchUp, Model
+_WITH_TIME = Exchange, Flow, CatchUp, Cancelled, Model
 _WHILE_MOVING_S = {ShareUpdates: 300.0, Sync: 30.0}
 """These requests may outlast their timeout by so much, as long as their bytes move."""
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}

@@ -114,8 +114,11 @@ class Contributors:
                 self._count(member, record, now, is_new=node not in known)
             if node in idle:
                 record.new_steps = record.updates = 0
-            elif node in here and record.steps and not self._has_stalled(node, record, now):
-                self.training.add(node)
+            elif node in here and record.steps:
+                due = record.advanced_at + _PATIENCE * record.pause_s
+                has_stalled = now > due and (node == self._me or peers.heard_at(node, now) > due)
+                if not has_stalled:
+                    self.training.add(node)
             record.was_away |= node not in here
             if member.is_member != (node in self._live):
                 self.changes.append(Change(now, node, member.name, member.is_member))
@@ -141,10 +144,6 @@ class Contributors:
             pause_s = now - record.advanced_at
             record.pause_s = max(pause_s, _PAUSE_KEPT * record.pause_s, _PAUSE_MIN_S)
         record.steps, record.advanced_at, record.was_away = member.steps, now, False
-
-    def _has_stalled(self, node: str, record: _Record, now: float) -> bool:
-        due = record.advanced_at + _PATIENCE * record.pause_s
-        return now > due and (node == self._me or self._peers.heard_at(node, now) > due)
 
     def _on_return(self, left_at: float, now: float) -> None:
         """A member has come while another is silent, so the devices sleep in turn.

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from enum import Enum, auto
 
-from p2pfl.core.results.ancestry import ancestry_facts
 from p2pfl.core.results.seal import Candidate, Fact
 from p2pfl.results.rules.candidates import Candidates
 from p2pfl.results.rules.phases import SIGNS, Phase
@@ -98,6 +97,10 @@ class Proposer:
         sealing, today = self._sealing, self._sealing.situation.today
         of_run = self._candidates.facts_for(candidate, sealing.seals.current, today)
         of_plan = planned.facts if (planned := sealing.situation.planned) else ()
+        if candidate.run == 1:
+            return *of_run, *of_plan
+        from p2pfl.core.results.ancestry import ancestry_facts
+
         return *of_run, *ancestry_facts(candidate, sealing.ledger.own.result), *of_plan
 
     def _own_open_proposal(self) -> Proposal | None:

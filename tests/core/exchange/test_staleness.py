@@ -8,8 +8,7 @@ import pytest
 from p2pfl.config import GossipConfig, RobustConfig
 from p2pfl.core.exchange import staleness_rules
 from p2pfl.core.exchange.catch_up import Transfer
-from p2pfl.core.exchange.staleness import Staleness
-from p2pfl.core.exchange.training_time import TrainingTime
+from p2pfl.core.exchange.staleness import Staleness, TrainingTime
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of
