@@ -169,13 +169,13 @@ class GossipState(Replica):
         if self.catching_up.is_behind or self.catching_up.is_downloading:
             return False
         most = self._config.max_in_flight
-        weight = self._budget.request_weight(self._reserved())
-        return weight > 0 and len(self.open_exchanges.in_flight) < most
+        in_flight = len(self.open_exchanges.in_flight)
+        return not in_flight or (in_flight < most and self._request_weight() > 0)
 
     def open(self, peer: str, now: float) -> OpenExchange:
         """Open an exchange with `peer` and reserve its weight; requires `can_initiate`."""
         exchange = self.open_exchanges.open(
-            peer, self.own_steps, self.lineage, self._budget.request_weight(self._reserved()), now
+            peer, self.own_steps, self.lineage, self._request_weight(), now
         )
         exchange.clip = self.filter.request_clip()
         return exchange
@@ -185,6 +185,9 @@ class GossipState(Replica):
         if self.catching_up.is_downloading:
             return 0.0
         return self._budget.max_reply_weight(self._reserved())
+
+    def _request_weight(self) -> float:
+        return self._budget.request_weight(self._reserved())
 
     def _reserved(self) -> float:
         """Return the weight that exchanges in flight reserve; without any, renew the budget."""

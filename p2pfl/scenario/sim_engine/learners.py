@@ -33,7 +33,6 @@ from p2pfl.learning.simulated.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import find_task, prepare, with_hyperparameters
 from p2pfl.learning.task.loading import owners_of
-from p2pfl.learning.task.reloading import Reloading
 from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Evaluation, Learner, State
 from p2pfl.scenario.engine.epochs import ends_by_epochs
@@ -189,7 +188,7 @@ class Learners:
             return learner  # a table has its own test rows, and no score decides a run by epochs
         if self._config.stop.target_accuracy:
             self._notes += [COMMON_TARGET] * (COMMON_TARGET not in self._notes)
-        elif isinstance(learner, Reloading):
+        elif self._growing is not None:
             own = with_own_test(learner, partial(getattr, learner, "test"), None)
         elif trainer is not None and isinstance(trainer.train, tuple):
             own = with_own_test(learner, lambda: trainer.test, trainer.train[1][self._rows[index]])
