@@ -40,7 +40,9 @@ def learner(classes=range(10), *, shift=0, own_test=False):
 
     parts = replace(digits(), test=of_classes(digits().test)) if own_test else digits()
     x, y = of_classes(parts.train)
-    return parts.learner((x, (y + shift) % 10), 0)
+    forgetful = parts.learner((x, (y + shift) % 10), 0)
+    forgetful.class_rows = None  # as with an own loss, so that only a kept model saves a class
+    return forgetful
 
 
 def start(swarm, folder, name, model, incarnation=1, **options):
