@@ -99,7 +99,7 @@ CLAIMS = [
         Packet: bandwidth own_steps quiet_s
         Rumour: own_steps
         Statement: has_given_up is_finished is_paused
-        extension: data load pace
+        extension: data load pace time
         fact: bytes_sent counted limited_by missed since trained
         status: bytes_in bytes_out cycle_s cycles downloaded own_steps recent recent_ago_s staleness
             state throttled
@@ -132,6 +132,7 @@ CLAIMS = [
         "its learning rate and",
         "Update: rates extension: rate status: learning_rate peak_rate peak_steps",
     ),
+    claim("rows of each class", "rows of each class", "extension: classes"),
     claim("has decayed", "has decayed", "extension: idle level"),
     claim("size of its updates", "size of its updates", "status: update_norm"),
     claim(

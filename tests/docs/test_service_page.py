@@ -25,6 +25,7 @@ pytestmark = pytest.mark.slow
 async def test_an_empty_application_predicts_what_arrives_at_another(tmp_path, monkeypatch, capsys):
     pytest.importorskip("torch", reason="torch is missing")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
     (listing,) = steps("docs/service.md")
     (tmp_path / listing.name).write_text(listing.text)
     names = runpy.run_path(str(tmp_path / listing.name))
@@ -44,6 +45,9 @@ async def test_an_empty_application_predicts_what_arrives_at_another(tmp_path, m
         health = await (await boris.get("/health")).json()
         assert (health["state"], health["rows"], health["error"]) == ("no data", 0, None)
     assert "peers: ['boris']" in capsys.readouterr().out
+    again = names["Digits"]("anna.sqlite")
+    again.db.close()
+    np.testing.assert_equal(again.train_data(), apps[0][names["TASK"]].train_data())
 
 
 def in_readme(text, page="README.md"):
