@@ -440,7 +440,8 @@ async def test_the_shared_model_has_all_parts_of_a_members_last_update(swarm, tm
 
 
 @pytest.mark.slow
-def test_a_simulation_scores_and_returns_the_model_that_nodes_hand_out():
+def test_a_simulation_scores_and_returns_the_model_that_nodes_hand_out(monkeypatch):
+    monkeypatch.setattr("p2pfl.results.absences.ABSENT_SHARE", 1.0)  # so that own models forget
     nodes = Swarm("digits-numpy", 2, partition="classes:5")
     nodes.run(4)
     together = nodes.accuracy
