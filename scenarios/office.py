@@ -115,6 +115,7 @@ if __name__ == "__main__":
     data = Path(sys.argv[1]) if len(sys.argv) > 1 else DEBIAN_DATA
     if not (data / "train-images-idx3-ubyte.gz").is_file():
         sys.exit(f"{data} has no Fashion-MNIST; name its folder, or install dataset-fashion-mnist")
-    result = office(Office(0, data), **absences(), expect={"mean_accuracy": ">= 0.78"}).run()
+    expect = {"mean_accuracy": ">= 0.78"}
+    result = office(Office(1401, data), seed=1401, expect=expect, **absences()).run()
     sys.stdout.write(f"{result}\n")
     sys.exit(not result.passed)
