@@ -40,7 +40,9 @@ def learner(classes=range(10), *, shift=0, own_test=False):
 
     parts = replace(digits(), test=of_classes(digits().test)) if own_test else digits()
     x, y = of_classes(parts.train)
-    return parts.learner((x, (y + shift) % 10), 0)
+    forgetful = parts.learner((x, (y + shift) % 10), 0)
+    forgetful.class_rows = None  # as with an own loss, so that only a kept model saves a class
+    return forgetful
 
 
 def start(swarm, folder, name, model, incarnation=1, **options):
@@ -438,7 +440,8 @@ async def test_the_shared_model_has_all_parts_of_a_members_last_update(swarm, tm
 
 
 @pytest.mark.slow
-def test_a_simulation_scores_and_returns_the_model_that_nodes_hand_out():
+def test_a_simulation_scores_and_returns_the_model_that_nodes_hand_out(monkeypatch):
+    monkeypatch.setattr("p2pfl.results.absences.ABSENT_SHARE", 1.0)  # so that own models forget
     nodes = Swarm("digits-numpy", 2, partition="classes:5")
     nodes.run(4)
     together = nodes.accuracy

@@ -76,6 +76,8 @@ from p2pfl.core.wire.messages import (
     Synced,
 )
 
+_CARRIED = dict.fromkeys((NEAR, TERNARY), near.CARRIED)
+"""The share of a mixing weight that takes effect in a codec, where that is not all of it."""
 _BUSY_RETRY_S = 0.05
 _NO_HISTORY_RETRY_S = 0.5
 _WEIGHT_SEEN_MIN = 0.01
@@ -150,7 +152,6 @@ class GossipState(Replica):
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf
         self._cycle_stalls = StallFilter()
-        self._is_resumed = own_steps > 0
 
     def on_cycle(self, seconds: float, learning_rate: float, now: float) -> None:
         """Record the time since the previous cycle, after `apply`."""
@@ -165,10 +166,11 @@ class GossipState(Replica):
 
     def can_initiate(self) -> bool:
         """Whether one more exchange may be in flight."""
-        if self.catching_up.is_behind or self.is_downloading:
+        if self.catching_up.is_behind or self.catching_up.is_downloading:
             return False
         most = self._config.max_in_flight
-        return self._request_weight() > 0 and len(self.open_exchanges.in_flight) < most
+        in_flight = len(self.open_exchanges.in_flight)
+        return not in_flight or (in_flight < most and self._request_weight() > 0)
 
     def open(self, peer: str, now: float) -> OpenExchange:
         """Open an exchange with `peer` and reserve its weight; requires `can_initiate`."""
@@ -180,7 +182,7 @@ class GossipState(Replica):
 
     def max_reply_weight(self) -> float:
         """Return the largest mixing weight available for a reply; 0 if it is negligible."""
-        if self.is_downloading:
+        if self.catching_up.is_downloading:
             return 0.0
         return self._budget.max_reply_weight(self._reserved())
 
@@ -197,7 +199,7 @@ class GossipState(Replica):
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""
         exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.data.nbytes
-        exchange.age, exchange.carried = snapshot.age, _carried(snapshot.encoded)
+        exchange.age, exchange.carried = snapshot.age, _CARRIED.get(snapshot.encoded.codec, 1.0)
         if snapshot.encoded.codec == NEAR:
             exchange.ranges = near.asked_ranges(snapshot.encoded.data).copy()
         lag_cycles = self.times.of(exchange.peer).lag_cycles
@@ -252,6 +254,8 @@ class GossipState(Replica):
             norm = FlowNorm(limit)
             self._raise_age(reply.age)
             self.distances.record_acceptance(exchange.peer)
+            if not exchange.unresolved:  # or it took place before the peer fell asleep
+                self.staleness.time.on_met(exchange.peer)
             self.mixes += 1
             mixed = MixResult(Outcome.FLOW, reply.weight, reply.staleness, norm)
             return mixed, self._subtract(exchange, reply, norm, peers_pace)
@@ -281,8 +285,10 @@ class GossipState(Replica):
 
     def _is_found_stale(self, exchange: OpenExchange, others_age: int) -> bool:
         """Whether a peer has declined our model as a sleeper's, and not as a newcomer's."""
+        if self.staleness.is_for_sleepers and self.staleness.time.keeps_up_with(exchange.peer):
+            return False  # only the request was late
         was_new = generations.is_behind(exchange.age, others_age, self.staleness.catch_up_ratio)
-        return not was_new and self._counts_less(others_age)
+        return not was_new and self.staleness.weight(self.age, others_age) < 1
 
     def _subtract(
         self, exchange: OpenExchange, flow: Flow, norm: FlowNorm, peers_pace: float
@@ -398,10 +404,8 @@ class GossipState(Replica):
             return misfit, MixResult(refused(Reason.SHAPE)), None
         if not cache.has_place(peer):
             return Busy(_BUSY_RETRY_S), MixResult(Outcome.BUSY), None
-        ours = Steps(self.age, self.own_steps, self.cycle_steps)
         own_pace = self.rule.pace(now)
-        theirs = Steps(request.age, request.own_steps, request.cycle_steps)
-        if unequal := self._on_unequal_ages(peer, incarnation, request, ours, theirs, now):
+        if unequal := self._on_unequal_ages(peer, incarnation, request, now):
             return unequal
         verdict = self.filter.judge(peer, self.x, request)
         if isinstance(verdict, Admitted):
@@ -416,7 +420,7 @@ class GossipState(Replica):
         return reply, verdict.result, self._encoding(mine)
 
     def _on_unequal_ages(
-        self, peer: str, incarnation: int, request: Exchange, ours: Steps, theirs: Steps, now: float
+        self, peer: str, incarnation: int, request: Exchange, now: float
     ) -> tuple[Reply, MixResult, Mixing | None] | None:
         """Answer a request if either model is so far behind that it must not be averaged."""
         cache = self.reply_cache
@@ -426,21 +430,23 @@ class GossipState(Replica):
                 return None
             # an untrained node has no reference to filter by; it pulls several models first
             return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
-        # after a restart, only peers know whether this node has slept, so it calls one first
-        cannot_judge = self._is_resumed and not (self.mixes or self.staleness.knows(peer))
-        has_slept = self.staleness.on_request(peer, ours, theirs, request.lag_cycles)
-        if has_slept and self.staleness.is_for_sleepers:
-            sleeper = peer if request.age < self.age else None
-            # steps that move nothing cannot be missed
-            has_slept = self._has_learnt and self.surroundings.is_outweighed(sleeper)
-        ratio = 1 if has_slept else self.staleness.catch_up_ratio
-        is_ahead = generations.is_behind(request.age, self.age, ratio)
-        is_behind = self.should_catch_up(request.age)
-        if not (is_ahead or is_behind or has_slept):
-            if not (cannot_judge and self._counts_less(request.age)):
-                return None
-            return self._put_off(peer, incarnation, request, _NO_HISTORY_RETRY_S, now)
-        is_whole = not request.payload.part and request.payload.codec != NEAR
+        payload = request.payload
+        is_whole = not payload.part and payload.codec != NEAR
+        weight = self.staleness.judge(
+            peer,
+            Steps(self.age, self.own_steps, self.cycle_steps),
+            Steps(request.age, request.own_steps, request.cycle_steps),
+            self.surroundings,
+            share=1.0
+            if is_whole
+            else _CARRIED.get(payload.codec, 1.0) * payload.size / self.x.size,
+            delay=request.lag_cycles,
+            delay_s=max(self.times.of(peer).small.mean_s, request.lag_cycles * self.cycle_s),
+            now=now,
+        )
+        is_ahead, is_behind = request.age < self.age, self.should_catch_up(request.age)
+        if weight == 1 and not is_behind:
+            return None
         if not is_whole:
             if max(self.age, request.age) < DOWNLOAD_FROM_AGE:
                 return None
@@ -464,10 +470,6 @@ class GossipState(Replica):
     ) -> tuple[Reply, MixResult, None]:
         self.decline(peer, incarnation, request.seq, now)
         return Busy(retry_s), MixResult(Outcome.BUSY), None
-
-    def _counts_less(self, others_age: int) -> bool:
-        """Whether this model is to catch up with one of that age, if it has slept."""
-        return self.staleness.weight(self.age, others_age) < 1
 
     def _catch_up(self, outcome: Outcome, model: Encoded, age: int) -> tuple[MixResult, Mixing]:
         kept = self.kept_share(age, has_slept=True)
@@ -496,7 +498,7 @@ class GossipState(Replica):
         weight *= self.staleness.mixing_factor(self.age, request.age, delay)
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models
-        carried = _carried(request.payload)
+        carried = _CARRIED.get(request.payload.codec, 1.0)
         weight = min(weight, request.weight, self.max_reply_weight() / carried) * admitted.scale
         if weight == 0:
             return self._put_off(peer, incarnation, request, _BUSY_RETRY_S, now)
@@ -559,7 +561,7 @@ class GossipState(Replica):
 
     def _count(self, peer: str, flow: Flow, peers_pace: float, own_steps: int) -> None:
         """Announce a flow that mixes the model as it was after so many own steps."""
-        weight = min(flow.weight, 1) * _carried(flow.payload)
+        weight = min(flow.weight, 1) * _CARRIED.get(flow.payload.codec, 1.0)
         self.rule.on_flow(peers_pace, weight * flow.payload.size / self.x.size)
         if (repeats := self.link_policy.repeats).applies:
             moved = 1 + min(flow.mass_ratio, 1 / flow.mass_ratio)  # the heavier end takes less
@@ -578,7 +580,7 @@ class GossipState(Replica):
             # is an average of the own model, which no peer can move farther than the model itself.
             reach = 1.0
         else:  # a tiny weight would blow up the flow's rounding
-            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _carried(payload)
+            weight = max(flow.weight, _WEIGHT_SEEN_MIN) * _CARRIED.get(payload.codec, 1.0)
             reach = self.surroundings.share_of_others(peer, nodes) / weight
         watcher = self.mean.watch(
             self.x,
@@ -615,11 +617,6 @@ class GossipState(Replica):
         self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
         self.reply_cache.expire(now)
         return self.open_exchanges.expire(now)
-
-
-def _carried(payload: Encoded) -> float:
-    """Return the share of a mixing weight that takes effect in a request's or a flow's codec."""
-    return near.CARRIED if payload.codec in (NEAR, TERNARY) else 1.0
 
 
 def _as_rule(
