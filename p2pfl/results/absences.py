@@ -37,6 +37,9 @@ GIVEN_UP_S = 7 * DAY_S
 """A day, as for the shared model, would not outlast a weekend."""
 ABSENT_SHARE = 0.75
 """A class is kept while more than this share of its rows is away."""
+_OUTNUMBERED = 2
+"""And only if another has kept so many times its share. Classes that shrink alike do not push each
+other down, and a teacher of them all would replace every label, so that nothing is learnt."""
 _EXTENSION = "classes"
 _CLASSES_MAX = 1024
 _NEWCOMER_AGE = 0.1
@@ -51,6 +54,7 @@ class _Member:
 
     name: str
     trained_at: float
+    joined_at: float = -math.inf
     steps: int = 0
     steps_in_copy: int = 0
 
@@ -72,6 +76,8 @@ class Absences:
         fitting = (one for one in saved.members if one.layout == node.layout.digest)
         self._stated = {one.node: bytes.fromhex(one.stated) for one in fitting}
         self._sent: dict[str, tuple[bytes, float]] = {}
+        self._paused_in: dict[str, int] = {}  # by peer, the incarnation that has said so
+        self._run, self._called_at = saved.run, now
         self._levels = b""
         self._copy: Vector | None = None
         self._next_copy: Vector | None = None
@@ -94,8 +100,15 @@ class Absences:
 
     def on_packet(self, packet: Packet) -> None:
         """Keep what a member states."""
+        peer, paused_in = packet.sender, self._paused_in
         if 0 < len(data := packet.extensions.get(_EXTENSION, b"")) <= 1 + 2 * _CLASSES_MAX:
-            put_bounded(self._stated, packet.sender, data, self._node.config.limits.max_peers)
+            put_bounded(self._stated, peer, data, self._node.config.limits.max_peers)
+            if data[0]:
+                put_bounded(paused_in, peer, packet.incarnation, self._node.config.limits.max_peers)
+            elif peer in paused_in:
+                del paused_in[peer]
+        elif peer in paused_in and paused_in[peer] != packet.incarnation:
+            del paused_in[peer]  # its new process may state nothing
 
     async def before_update(self) -> None:
         """Choose the teacher of the next cycles; the learner must be between two."""
@@ -112,6 +125,8 @@ class Absences:
             self._levels = np.frexp(np.append(own, absent))[1].astype(np.uint8).tobytes()
         absent = np.maximum(absent, of_here[:, 1].max(axis=0, initial=0))
         classes = absent > ABSENT_SHARE * (absent + present)
+        remaining = present / np.maximum(absent + present, 1)
+        classes &= _OUTNUMBERED * remaining <= remaining.max()
         if len(of_away) < len(away):  # such a member may have any class that is not known here
             classes |= present == 0
         elif len(of_here) == len(here) or not classes.any():
@@ -126,20 +141,31 @@ class Absences:
         """Return the members that do not train at present, and are not given up."""
         node, members, now = self._node, self._members, self._node.clock()
         reached, training = node.peers.unsuspected(), self._shared.contributors.training
+        if self._run != self._shared.run_number:  # whoever has withdrawn is no member of the next
+            self._run = self._shared.run_number
+            members.clear()
+        # after a rest, a peer has until this node's second cycle to take a step
+        stalled_before, self._called_at = self._called_at - _STALLED_S, now
         for peer in self._shared.observed:
             known = members.get(peer.node)
             if known is None and peer.node in training:
-                known = _Member(peer.name, now)
+                known = _Member(peer.name, now, joined_at=now)
                 put_bounded(members, peer.node, known, node.config.limits.max_peers)
             if known is not None and peer.node in reached and peer.steps != known.steps:
                 known.name, known.steps, known.trained_at = peer.name, peer.steps, now
         away = members.keys() - reached
         for one in members.keys() & reached:
-            is_stalled = one not in training and now - members[one].trained_at > _STALLED_S
-            if stated[0] if (stated := self._stated.get(one)) else is_stalled:
+            is_stalled = one not in training and members[one].trained_at < stalled_before
+            if one in self._paused_in or (is_stalled and not self._stated.get(one)):
                 away.add(one)
+        if not away:
+            return away
+        joined_at = {known.name: known.joined_at for known in members.values()}
         for one in away:
-            if now - members[one].trained_at > GIVEN_UP_S or node.trust.is_banned(one):
+            known = members[one]
+            # a device that has lost its state returns under its name
+            is_replaced = one not in reached and joined_at[known.name] > known.trained_at
+            if is_replaced or now - known.trained_at > GIVEN_UP_S or node.trust.is_banned(one):
                 del members[one]
         return away & members.keys()
 
@@ -202,4 +228,5 @@ class Absences:
         return tuple(
             KnownMember(one, known.name, now - known.trained_at, layout, stated.get(one, b"").hex())
             for one, known in self._members.items()
+            if self._run == self._shared.run_number
         )

@@ -32,11 +32,11 @@ def learner_of(model, train):
     return build_learner(task, swarm="blobs", seed=0)
 
 
-def play(story, model=MODEL, **keys):
+def play(story, model=MODEL, owner=OWNER, **keys):
     """Let three nodes train, of which only c has class 2; then play a story with all four hosts."""
 
     def learner(place, _):
-        mine = place % 3 == OWNER
+        mine = place % 3 == owner
         return learner_of(lambda: model, (X[mine], Y[mine]))
 
     train = {"cycle_min_s": 0.3, "steps_max": 10, **keys.pop("train", {})}
@@ -102,6 +102,84 @@ def test_a_paused_member_is_away_until_it_is_given_up(monkeypatch):
         assert kept(a) == []
 
     play(story)
+
+
+@pytest.mark.slow
+def test_those_who_stay_learn_on_if_most_rows_of_all_classes_leave():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        await asyncio.sleep(2)
+        for host in a, b:
+            host.node.learner.use((X[:30], (Y[:30] + 1) % 3))
+        await asyncio.sleep(10)
+        assert (kept(a), recall(a)) == ([], pytest.approx(0, abs=0.1))
+
+    play(story, owner=np.minimum(np.arange(600) // 30, 2))
+
+
+@pytest.mark.slow
+def test_the_next_run_keeps_nothing_of_a_member_that_has_withdrawn():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        await asyncio.sleep(1)
+        assert kept(a) == [2]
+        for host in a, b:
+            host.node.keeper.shared.on_run(2)
+        assert not (await a.node.keeper.before_checkpoint()).members
+        await asyncio.sleep(2)
+        assert kept(a) == []
+
+    play(story)
+
+
+@pytest.mark.slow
+def test_a_device_that_has_lost_its_state_returns_under_its_name():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        await asyncio.sleep(1)
+        assert kept(a) == [2]
+        d.name = "c"
+        world.start(d)
+        await asyncio.sleep(3)
+        assert d.node.config.name == "c"
+        assert kept(a) == []
+
+    play(story, train={"weighting": "equal"})
+
+
+@pytest.mark.slow
+def test_a_pause_ends_even_if_its_member_no_longer_states_anything(monkeypatch):
+    async def story(world, a, b, c, d):
+        c.node.throttle.is_held = True
+        await asyncio.sleep(2)
+        assert kept(a) == [2]
+        await world.stop(c)
+        monkeypatch.setattr(NodeConfig, "shares_stats", False)
+        world.start(c)
+        await asyncio.sleep(3)
+        assert kept(a) == []
+
+    play(story)
+
+
+@pytest.mark.slow
+def test_a_common_rest_is_no_absence(monkeypatch):
+    monkeypatch.setattr(absences, "_STALLED_S", 3)
+
+    async def story(world, a, b, c, d):
+        for host in c, b, a:
+            host.node.throttle._may_train.clear()
+            await asyncio.sleep(1)
+        await asyncio.sleep(6)
+        a.node.throttle._may_train.set()
+        steps = a.node.state.own_steps
+        while a.node.state.own_steps == steps:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        assert kept(a) == []
+        await asyncio.sleep(5)
+        assert kept(a) == [2]
+
+    play(story, train={"weighting": "equal"})
 
 
 @pytest.mark.slow
