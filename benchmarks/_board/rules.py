@@ -26,7 +26,7 @@ The simulator has no CPU time, so judge a rule that depends on it by
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -54,8 +54,8 @@ def _ignore(*_: object) -> None:
     pass
 
 
-def _any_peer(partners: Any, peers: tuple[str, ...]) -> str:
-    return peers[partners.rng.integers(len(peers))]
+def _sums_of_equal(masses: Iterable[float]) -> range:
+    return range(1, len(list(masses)) + 1)
 
 
 RULES = {
@@ -84,6 +84,6 @@ RULES = {
     "repeats": _core("links.repeats.LARGE_VALUES", math.inf),
     "calls": Switch(names={"p2pfl.node.exchange.calls.Calls.hold": _ignore}),
     "after-call": _core("cycle.pace._AFTER_CALL", 1.0),
-    "partners-by-mass": Switch(names={"p2pfl.node.exchange.partners.Partners._draw": _any_peer}),
+    "partners-by-mass": Switch(names={"p2pfl.node.exchange.partners.accumulate": _sums_of_equal}),
     "staleness": Switch(("gossip.staleness_exponent=0",)),
 }

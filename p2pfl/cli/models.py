@@ -105,6 +105,7 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
     provenance["at"] = model.provenance.date
     del provenance["clock_at"], provenance["score_history"]
+    del provenance["members"], provenance["training_time"]
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
         "id": model.id,

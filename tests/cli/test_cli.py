@@ -67,7 +67,7 @@ def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
     tables |= {"status", "throttle", "privacy", "table"}
     known = {param.name for param in COMMANDS["node"].params} | tables
     checkpoints = {"checkpoint_every_s", "checkpoint_share", "checkpoint_bytes_per_day"}
-    checkpoints |= {"kept_models_bytes", "repair_topology", "study", "check_memory"}
+    checkpoints |= {"kept_models_bytes", "repair_topology", "study", "check_memory", "preset"}
     assert set(DeviceConfig.model_fields) - known == checkpoints
 
 

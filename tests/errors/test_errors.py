@@ -58,6 +58,7 @@ def test_a_peers_fault_is_never_taken_for_ours():
         ConfigError,
         TaskError,
         CodeError,
+        errors.RuleError,
         StateError,
         ProtectionError,
         LearnerError,

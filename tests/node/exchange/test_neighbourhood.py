@@ -12,7 +12,7 @@ def neighbourhood(own=30, theirs=70, neighbours="abc", tells_samples=True, masse
     return Neighbourhood(
         learner=SimpleNamespace(samples=own, has_data=own > 0, awaits_data=False),
         peers=SimpleNamespace(
-            claim_of={"a": SimpleNamespace(samples=theirs)}.get, has_data={"a": theirs > 0}.get
+            claim_of={"a": SimpleNamespace(samples=theirs, has_data=theirs > 0)}.get
         ),
         neighbours=lambda: tuple(neighbours),
         tells_samples=tells_samples,
