@@ -171,10 +171,14 @@ class Staleness:
         if told := self.time.stated.get(peer):
             times = own, told
             missed_s = times[old].seconds - times[young].seconds - delay_s
-            return missed_s > (1 - AWAKE_SHARE) * times[old].apart_s
-        # The peer states no time. Counts of cycles may take a slow device for a sleeper, so they
-        # are believed only if the ages are far apart too.
-        is_far = is_behind(steps[young].age, steps[old].age, STALE_AGE)
+            if missed_s > (1 - AWAKE_SHARE) * times[old].apart_s:
+                return True
+            # a frozen node makes up some time with the requests that have waited for it
+            is_far = 2 * missed_s > times[old].apart_s
+        else:
+            is_far = is_behind(steps[young].age, steps[old].age, STALE_AGE)
+        # Counts of cycles may take a slow device for a sleeper, so they are believed only if the
+        # models are far apart too.
         if before is None or not (is_far and self.has_learnt):
             return False
         # The K of a first cycle is 1, and that of a loop without peers is large. Neither may make
