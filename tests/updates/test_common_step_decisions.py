@@ -63,12 +63,6 @@ def test_a_restart_in_mid_run_is_no_new_start():
     assert Member(resumed=500).train(20) == 0
 
 
-def test_a_few_thin_updates_in_a_long_run_end_nothing():
-    member = Member()
-    member.train(200)
-    assert member.train(15, carried=0.1) == 2
-
-
 def test_thin_updates_end_them_for_good_and_without_a_warning():
     member = Member()
     assert member.train(10) == member.train(1, carried=0.1) == 2

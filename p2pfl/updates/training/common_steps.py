@@ -28,8 +28,7 @@ common, so that even the updates of IID data disagree."""
 _CARRIED_MIN = 0.5
 """Of the unsent training. If updates carry less, such a step repeats much that it does not see."""
 _CARRIED_UPDATES = 6
-"""That share is a moving average over so many updates, since matrices take turns in them.
-Later it covers a quarter of all updates, since a refusal lasts, while a congested link recovers."""
+"""That share is a moving average over so many updates, since matrices take turns in them."""
 
 
 class CommonSteps:
@@ -58,9 +57,8 @@ class CommonSteps:
         if not unsent_norm or flags & (Remedies.WANTS_COMMON_STEPS | Remedies.NO_COMMON_STEPS):
             return
         carried = move.squared_norm / unsent_norm**2
-        window = max(_CARRIED_UPDATES, self._updates // 4)
         # the first update does not count, since it is kept small until the link is measured
-        self._carried += (carried - self._carried) / min(self._updates - 1 or 1, window)
+        self._carried += (carried - self._carried) / min(self._updates - 1 or 1, _CARRIED_UPDATES)
         if self._updates > _CARRIED_UPDATES and self._carried < _CARRIED_MIN:
             self._handoff.send(Remedies.NO_COMMON_STEPS | Remedies.THIN_UPDATES)
 
