@@ -174,7 +174,7 @@ class Staleness:
             if missed_s > (1 - AWAKE_SHARE) * times[old].apart_s:
                 return True
             # a frozen node makes up some time with the requests that have waited for it
-            is_far = 2 * missed_s > times[old].apart_s
+            is_far = missed_s > AWAKE_SHARE * times[old].apart_s
         else:
             is_far = is_behind(steps[young].age, steps[old].age, STALE_AGE)
         # Counts of cycles may take a slow device for a sleeper, so they are believed only if the
