@@ -97,7 +97,7 @@ async def test_a_rate_limit_on_a_slow_lossy_link_loses_no_exchange(swarm: Swarm)
     await asyncio.sleep(SECONDS)
     # nothing new begins, and what is open ends
     for node in swarm.nodes.values():
-        node.state._config = node.config.gossip.model_copy(update={"max_in_flight": 0})
+        node.initiator.partners.pick = lambda *_: None
     for _ in range(100):
         await asyncio.sleep(1)
         if not any(len(node.state.open_exchanges) for node in swarm.nodes.values()):

@@ -158,7 +158,7 @@ async def test_a_firewall_that_opens_makes_the_link_two_way_again(swarm):
 async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
     class NoExtensions(TransportProxy):
         async def request(self, address, packet, *args):
-            assert packet.extensions.keys() <= {"degree"}  # which every exchange tells
+            assert packet.extensions.keys() <= {"degree", "time"}  # which every exchange tells
             return await self.inner.request(address, packet, *args)
 
     train = {"drift_correction": False, "share_schedule": False}  # which have their own extensions
