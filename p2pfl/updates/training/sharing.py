@@ -153,7 +153,8 @@ class Sharing:
         Whichever entry point follows adds such a step to z.
         """
         self.statistics.prepare_next_step()
-        if self._common_steps.is_next(updates_differ=self._weighing.agreement.is_low):
+        is_next = self._common_steps.is_next(updates_differ=self._weighing.agreement.is_low)
+        if is_next and not self.statistics.await_freezing:  # such steps would blur them
             self.go_to_common_model()
 
     def go_to_common_model(self) -> None:

@@ -88,6 +88,12 @@ class RunningStatistics:
     def _common(self) -> Vector:
         return self._handoff.common()[self._node.layout.trained_size :]
 
+    @property
+    def await_freezing(self) -> bool:
+        """Whether a key asks for freezing, and its point of the run is yet to come."""
+        is_wanted = self._layers is not None and Remedies.WANTS_FREEZING in self._handoff.remedies
+        return is_wanted and self._vote.is_open
+
     def change(self, own: Vector, shares: Mapping[str, float]) -> Vector:
         """Return what moves the common statistics towards this member's, by its share."""
         handoff = self._handoff
