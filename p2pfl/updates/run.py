@@ -1,11 +1,8 @@
 """A run by epochs: it begins when its members have met, and ends when their plans are fulfilled.
 
-    gather   members wait until `stop.members` of them are here, and have the same model
-    train    each at its own pace; they pause only while over half of the weight is away or stalls
-    close    the progress is complete, or a member has asked for the end; each sends two larger
-             updates, and says that those were its last
-    seal     as in any run (`results/rules/sealing.py`), but only this once, and of a model that
-             all have already
+`rules/plan/phases.py` has the phases from gathering to the seal. `PlannedRun._tick` finds out when
+one follows another, and does what each calls for. Only the last model is sealed, which all present
+members have already.
 
 A loop's thread may read the attributes, and calls the coroutines through its node.
 """
@@ -14,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -25,7 +22,7 @@ import numpy as np
 from p2pfl.config import StopConfig
 from p2pfl.core.parameters import Vector
 from p2pfl.core.plan import Plan
-from p2pfl.core.results.seal import model_digest
+from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import RunError
@@ -35,14 +32,14 @@ from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.node.mode import Routine
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Post, Serial, Spawn
-from p2pfl.ports import Checkpoint
+from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.results.keeper import Keeper
 from p2pfl.results.rules import wording
-from p2pfl.results.rules.phases import Phase
+from p2pfl.results.rules.phases import Phase as SealPhase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
 from p2pfl.updates.members.apart import ALL_DONE
-from p2pfl.updates.members.company import Company
+from p2pfl.updates.members.company import Company, Findings
 from p2pfl.updates.members.guests import Guests
 from p2pfl.updates.members.meetings import Meetings
 from p2pfl.updates.members.member import Member
@@ -59,6 +56,7 @@ from p2pfl.updates.reporting.status import RunStatus
 from p2pfl.updates.rules.model.notes import Note
 from p2pfl.updates.rules.network import lag
 from p2pfl.updates.rules.network.pace import crowding
+from p2pfl.updates.rules.plan.phases import BEFORE_END, Course, Phase
 from p2pfl.updates.rules.plan.progress import DONE
 from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.saved import Saved, as_text, from_text
@@ -77,6 +75,7 @@ class PlannedRun(SealedRun):
         lock, post: connect a script's thread to the node's; a task needs neither.
 
     Attributes:
+        course: has the phase.
         member: holds the common model.
         handoff: is all that the training thread uses in a step.
         progress: that of the swarm.
@@ -84,10 +83,8 @@ class PlannedRun(SealedRun):
         scores: the results of the script's means.
         is_resumed: the node has been in this run before.
         saved_run: the run that its checkpoint continues, even from before a first step; else 0.
-        waiting: says why no step may be taken yet; empty if the node trains, or the run is over.
+        wait_s: the limit of a wait for other members.
         stopped: is set when the run takes no further steps.
-        last_words: how the run has ended, once a loop's node may leave.
-        failure: why this member has left the run to the others; empty if it has not.
     """
 
     def __init__(
@@ -150,9 +147,10 @@ class PlannedRun(SealedRun):
         self.is_resumed = seat.name in trainers or replica.attempt > 0
         self.saved_run = run if earlier.seats else 0
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
-        self.company = Company(node, member, sealing, completes=completes)
+        self.course, self.wait_s = Course(), sealing.terms.wait_s
+        self.company = Company(node, member, sealing, self.course, completes=completes)
         self.guests = Guests(node, self.handoff, bridge)
-        self.meetings = Meetings(node, member, sealing.terms.wait_s)
+        self.meetings = Meetings(node, member, self.course, self.wait_s)
         self.scores = ScoreHistory(run, saved.provenance.score_history)
         keeper.results.score_history = lambda: self.scores.as_text()
         self.advice = Advice(member, node.progress.warn_once)
@@ -160,12 +158,10 @@ class PlannedRun(SealedRun):
         self.rng = rng.spawn(1)[0]
         self.capabilities |= Capability.UPDATES.value
         self.handlers |= member.handlers
-        self.waiting = "starting"
-        self.last_words = self.failure = ""
         self._spawn = spawn
         self._arrivals = Arrivals(node, member)
         self._last = LastModel(member, self.sealer.copies)
-        self._ending = ""
+        self._number = run
         self._waiters = 0
         self._known: frozenset[str] = frozenset()
         self._woken = asyncio.Event()
@@ -179,31 +175,37 @@ class PlannedRun(SealedRun):
     @property
     def number(self) -> int:
         """That of the run."""
-        return self.member.gossip.run or self._sealing.ledger.own.run
+        return self._number if self.course.shares_updates else self._sealing.ledger.own.run
 
     @property
-    def has_begun(self) -> bool:
-        """Whether the members have met."""
-        return self.company.has_begun
+    def members_needed(self) -> int:
+        """How many members the run gathers before it begins."""
+        return self._sealing.members
+
+    @property
+    def final(self) -> Seal | None:
+        """The seal that the run has ended with."""
+        return self._sealing.final
 
     @property
     def is_over(self) -> bool:
-        """Whether the run takes no further steps."""
-        return bool(self._ending) or (not self.waiting and self.progress.value() == DONE)
+        """Whether the run takes no further steps; the last step knows that before the next tick."""
+        course = self.course
+        return bool(course.ending) or (not course.waiting and self.progress.value() == DONE)
 
     @property
     def value(self) -> int:
         """The progress; the news of the end may come before the last updates."""
-        return DONE if self._ending in ALL_DONE.values() else self.progress.value()
+        return DONE if self.course.ending in ALL_DONE.values() else self.progress.value()
 
     def halts_training(self) -> bool:
         """See `Run`."""
-        return bool(self.waiting) or self.is_over
+        return self.course.phase is not Phase.TRAINING or self.is_over
 
     @property
     def _is_meeting(self) -> bool:
         """Whether the members wait for each other's statements."""
-        return self.is_over or not self.has_begun
+        return self.is_over or not self.course.has_begun
 
     def _position(self, further: int) -> int:
         return self.progress.value(further) * self.plan.batches // DONE
@@ -231,6 +233,27 @@ class PlannedRun(SealedRun):
         self._end(ALL_DONE[self.plan.unit] if is_done else early)
         self._woken.set()
 
+    def last_updates(self, send: Callable[..., None]) -> Iterator[Callable[[], None]]:
+        """Yield a call of `send(is_last=...)` for each update with which this member closes.
+
+        There are two, since one leaves much of its training unsent; one that is dropped is made
+        anew. The thread that trains makes each call once `member.is_settled`.
+        """
+        member = self.member
+
+        def send_next() -> None:
+            if not member.has_stopped:
+                send(is_last=is_last or member.is_alone)
+
+        is_last = False
+        while not (member.has_stopped or self.course.phase is Phase.DONE):
+            yield send_next
+            is_last = True
+
+    def allow_final_seal(self, reported: Mapping[bytes, Evaluation]) -> None:
+        """Let the node sign the end, now that its script reports no further score of the model."""
+        self.sealer.reported = reported
+
     def save_soon(self) -> None:
         """Write a checkpoint in the background, ahead of its time."""
         self._spawn(self._node.checkpointer.save_soon(), name="checkpoint")
@@ -238,7 +261,7 @@ class PlannedRun(SealedRun):
     def agreed_model(self) -> tuple[bytes, Vector] | None:
         """Return the digest and the weights that the run ends with, once they are here."""
         sealing = self._sealing
-        seal = sealing.final or (sealing.last_seal() if sealing.phase is Phase.ENDING else None)
+        seal = sealing.final or (sealing.last_seal() if sealing.phase is SealPhase.ENDING else None)
         weights = None if seal is None else self.sealer.copies.get(seal.candidate.model)
         return None if seal is None or weights is None else (seal.candidate.model, weights)
 
@@ -289,7 +312,7 @@ class PlannedRun(SealedRun):
 
     def describe(self) -> dict[str, Any]:
         """See `Run`."""
-        waiting = self.waiting or self.meetings.waiting
+        waiting = self.course.waiting or self.meetings.waiting
         return self.status.describe(
             super().describe() | self.scores.describe(), self.value, waiting
         )
@@ -314,11 +337,11 @@ class PlannedRun(SealedRun):
                     async with asyncio.timeout(_TICK_S):
                         await self._woken.wait()
             sentences = reason, self.status.summary(), self.status.caveat()
-            self.last_words = ". ".join(filter(None, sentences))
+            self.course.on_leave(". ".join(filter(None, sentences)))
             for task in tasks:
                 task.cancel()
         if not self._node.learner.is_loop:
-            raise Finished(self.last_words)
+            raise Finished(self.course.last_words)
 
     def _on_change(self) -> None:
         gossip = self.member.gossip
@@ -332,23 +355,24 @@ class PlannedRun(SealedRun):
             self._woken.set()
 
     async def _tick(self) -> str:
-        """Do what is due; return why the node may leave, or nothing."""
-        node, sealer, ledger = self._node, self.sealer, self._sealing.ledger
+        """Move the phase on, and do what is due; return why the node may leave, or nothing."""
+        node, course, sealer, ledger = self._node, self.course, self.sealer, self._sealing.ledger
         self._woken.clear()
         stated = ledger.own
         self._follow_run()
-        self.company.observe()
+        found = self.company.observe()
         self._known = frozenset(self.progress.others)
-        if self.company.failure and self._sealing.final is None:
-            self._fail(self.company.failure)
+        if found.failure and self.final is None:
+            self._fail(found.failure)
+        if course.phase is Phase.FAILED:
             return ""
         await self._follow_last_updates()
         await sealer.tick()
-        self._follow_members()
+        self._follow_members(found)
         self._follow_end()
         if node.mode.spending is not None:
-            node.mode.spending.follow_run(self.waiting)
-        self.status.observe(is_training=not (self.waiting or self._ending))
+            node.mode.spending.follow_run(course.waiting)
+        self.status.observe(is_training=course.phase is Phase.TRAINING)
         if ledger.own != stated:
             self._woken.set()
         if self._is_meeting:
@@ -361,31 +385,42 @@ class PlannedRun(SealedRun):
 
     def _fail(self, why: str) -> None:
         """Fall silent without asking for an end; a loop's own thread raises the error."""
-        self.failure = self.waiting = why
-        self.member.gossip.run = 0
+        self.course.on_failure(why)
+        self._name_run_in_messages()
         if not self._node.learner.is_loop:
             raise RunError(why)
 
+    def _name_run_in_messages(self) -> None:
+        self.member.gossip.run = self._number if self.course.shares_updates else 0
+
     def _follow_run(self) -> None:
         """Forget all but the weights, if the node has gone on to the run of the others."""
-        gossip, run = self.member.gossip, self._sealing.ledger.own.run
-        if gossip.run not in (0, run):
+        run = self._sealing.ledger.own.run
+        if self.course.shares_updates and run != self._number:
             if self.progress.own.batches:
-                log.warning("the others are in run %d, so run %d is given up", run, gossip.run)
-            gossip.run = run
-            self.scores = ScoreHistory(run)
+                log.warning("the others are in run %d, so run %d is given up", run, self._number)
+            self._number, self.scores = run, ScoreHistory(run)
+            self.course.on_next_run()
+            self._name_run_in_messages()
             self.company.begin_anew()
-            self.member.begin_anew(first_replica(self._node, gossip.replica.weights, Saved(), None))
+            self.member.begin_anew(first_replica(self._node, self.handoff.common(), Saved(), None))
 
     async def _follow_last_updates(self) -> None:
+        """Give the sealer the common model, once it has the last update of each present member.
+
+        A member that is away is not waited for, and its updates so far stay in the model. The seal
+        then lacks its signature, which makes the end *partial*. So does a member that has trained
+        too little (`rules/plan/shortfall.py`). Starting all members again completes such a run.
+        """
         node, company, work = self._node, self.company, self.progress.work.values()
         training = {one.seat.node for one in work if not one.has_stopped}
         late = (training & company.present) - self._sealing.attendance.silent
         is_complete = not late and lag.is_level(self.member.gossip, node.clock())
         await self._last.follow(is_complete=is_complete)
+        self.course.on_last_updates(has_all=is_complete)
         if not (late or is_complete):
             late = {node.id}
-        given_up = self._ending if self._sealing.ledger.own.has_given_up else ""
+        given_up = self.course.ending if self._sealing.ledger.own.has_given_up else ""
         doubt = wording.MAY_BE_SUPERSEDED if company.missed_end.is_possible else ""
         self.sealer.planned = Planned(
             sites=company.members,
@@ -395,52 +430,60 @@ class PlannedRun(SealedRun):
             trainers={one.seat.node: one.seat.name for one in work if one.batches},
             model=self._last.digest,
             shortfall=", and ".join(filter(None, (doubt, self.status.shortfall() or given_up))),
-            facts=self.status.facts() if self._ending else (),
+            facts=self.status.facts() if self.course.ending else (),
         )
 
-    def _follow_members(self) -> None:
-        company = self.company
-        if company.given_up:
-            self._sealing.finish(company.given_up, has_given_up=True)
-            self._end(company.given_up)
-        self.waiting = "" if self._ending else company.waiting
-        self.guests.observe(set() if self._ending else company.unplanned())
-        if not self._ending:
-            company.warn_of_shortfalls()
+    def _follow_members(self, found: Findings) -> None:
+        """Pause or go on, as the members' presence calls for, or end after a wait in vain."""
+        course = self.course
+        if found.given_up:
+            self._end(found.given_up, has_given_up=True)
+        course.on_wait(found.waiting)
+        self.guests.observe(self.company.unplanned() if course.phase in BEFORE_END else set())
+        if course.phase is Phase.TRAINING:
+            self.company.warn_of_shortfalls()
+        if course.phase in BEFORE_END:
             self._arrivals.observe()
 
     def _follow_end(self) -> None:
-        sealing = self._sealing
+        """End if the run has its final seal, if a member asks for that, or if all work is done."""
+        sealing, course = self._sealing, self.course
+        is_asked = sealing.phase is SealPhase.ENDING
         if sealing.final is not None:
-            self._end(sealing.final.candidate.ending)
-            self.member.gossip.run = 0  # whoever comes now begins another
-            if self._node.peers.reachability.indirect:
-                # Only the relay can tell that the others have the model, and it may soon leave.
-                self._node.documents.hurry(_TICK_S)
-            if sealing.phase is Phase.ENDED:  # a quicker member may begin its next run already
-                sealing.ledger.last_run = sealing.ledger.own.run
-        elif sealing.phase is Phase.ENDING and (
-            sealing.ledger.own.ending or not self.company.is_returning()
-        ):
+            self._on_seal(sealing.final)
+        elif is_asked and (sealing.ledger.own.ending or not self.company.is_returning()):
             self._end(sealing.ending)
         elif self.is_over:
             self._end(ALL_DONE[self.plan.unit])
         # without a seal, only the links show that all others have the same updates
-        if sealing.phase is Phase.TOO_MANY and self._last.digest and not self._owes_updates():
-            self.sealer.departure.on_stop(self._ending, self._node.clock())
+        cannot_seal = sealing.phase is SealPhase.TOO_MANY
+        if cannot_seal and course.phase is Phase.SEALING and not self._owes_updates():
+            self.sealer.departure.on_stop(course.ending, self._node.clock())
+
+    def _on_seal(self, final: Seal) -> None:
+        sealing = self._sealing
+        self._end(final.candidate.ending)
+        self.course.on_seal()
+        self._name_run_in_messages()
+        if self._node.peers.reachability.indirect:
+            # Only the relay can tell that the others have the model, and it may soon leave.
+            self._node.documents.hurry(_TICK_S)
+        if sealing.phase is SealPhase.ENDED:  # a quicker member may begin its next run already
+            sealing.ledger.last_run = sealing.ledger.own.run
 
     def _owes_updates(self) -> bool:
         links = self.member.gossip.live_links(self._node.clock())
         return any(link.owed_since is not None for link in links)
 
-    def _end(self, reason: str) -> None:
-        """Every member repeats the request, since a loop cannot go on if the first one is lost."""
-        if self.member.is_alone and self.progress.value() == DONE:
-            # its model has a whole plan of work, and would replace that of members in mid-run
-            self.member.gossip.run, self.company.apart.has_finished_alone = 0, True
-        self._ending = self._ending or reason
-        self.waiting = ""
-        self._sealing.finish(self._ending)
+    def _end(self, reason: str, *, has_given_up: bool = False) -> None:
+        """Stop training, and ask the others to end too.
+
+        Every member repeats the request, since a loop cannot go on if the first one is lost.
+        """
+        is_done_alone = self.member.is_alone and self.progress.value() == DONE
+        self.course.on_end(reason, has_given_up=has_given_up, has_finished_alone=is_done_alone)
+        self._name_run_in_messages()
+        self._sealing.finish(self.course.ending, has_given_up=self.course.has_given_up)
         self.stopped.set()
 
 

@@ -60,7 +60,7 @@ class TaskTrainer(Trainer):
             self._sharing.receive()
         self._sharing.prepare_next_step()
         if run.quota is not None:
-            run.quota.charge(run.member.gossip.run)
+            run.quota.charge(run.number)
         weights, began = read_only(self._local.z), self.clock()
         if self.learner.cues is not None:
             self.learner.cues.follow = lambda at: np.zeros_like(weights[at])
@@ -99,17 +99,14 @@ class TaskTrainer(Trainer):
         return RETRY_S / 10
 
     async def _send_last_updates(self) -> None:
-        run, member = self._run, self._run.member
+        run = self._run
         await run.stopped.wait()
         await self.executor(lambda: None)  # waits for the last cycle
-        is_last = False
-        while not member.has_stopped:
-            await run.wait(lambda: member.is_settled, None)
-            if not member.has_stopped:
-                with self._dropping_divergence():
-                    self._sharing.send_at_end(is_last=is_last or member.is_alone)
-                is_last = True
-                await asyncio.sleep(0)
+        for send in run.last_updates(self._sharing.send_at_end):
+            await run.wait(lambda: run.member.is_settled, None)
+            with self._dropping_divergence():
+                send()
+            await asyncio.sleep(0)
 
     @contextmanager
     def _dropping_divergence(self) -> Iterator[None]:

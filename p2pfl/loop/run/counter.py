@@ -127,7 +127,7 @@ class Counter:
     def has_waited(self) -> bool:
         """At the start, whether this member is one of those that begin the run together."""
         run = self._run
-        return len(run.progress.work) <= run.sealer.sealing.members and not run.is_resumed
+        return len(run.progress.work) <= run.members_needed and not run.is_resumed
 
     @property
     def progress(self) -> float:

@@ -12,6 +12,7 @@ from p2pfl.errors import RunError
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
+from p2pfl.updates.rules.plan.phases import Phase
 from p2pfl.updates.rules.plan.progress import DONE
 from p2pfl.updates.rules.plan.shortfall import NOTABLE
 from p2pfl.updates.run import PlannedRun
@@ -57,7 +58,7 @@ class News:
         ahead = max(one.reached for one in (own, *run.progress.others.values()))
         if ahead / DONE - own.batches / own.plan > NOTABLE and not run.is_resumed:
             members = 1 + len(run.progress.others)
-            has_waited = run.sealer.sealing.members >= members  # as one that has lost its state
+            has_waited = run.members_needed >= members  # as one that has lost its state
             log.warning(
                 "the others began earlier, and %.0f%% of the run is left%s",
                 100 * (1 - run.value / DONE),
@@ -75,8 +76,8 @@ class News:
         began, told = self._clock(), ""
         wait = self._run.meetings.wait if in_meeting else self._run.wait
         while not self.ask(partial(wait, condition, POLL_S)):
-            if self._run.failure:
-                raise RunError(self._run.failure)
+            if self._run.course.phase is Phase.FAILED:
+                raise RunError(self._run.course.last_words)
             waited_s = self._clock() - began
             if waited_s >= timeout_s:
                 return False

@@ -43,11 +43,11 @@ class Pacing:
         run, member = self._run, self._run.member
 
         def is_ready() -> bool:
-            return run.is_over or (is_due() and not run.waiting)
+            return run.is_over or (is_due() and not run.course.waiting)
 
         def can_send() -> bool:
             has_news = run.progress.unsent > 0 or self.quota.taken > run.progress.own.batches
-            return has_news and not (run.handoff.is_in_flight or member.gossip.is_catching_up)
+            return has_news and not (run.handoff.is_in_flight or member.is_catching_up)
 
         while not is_ready():
             self._news.wait(lambda: is_ready() or can_send())

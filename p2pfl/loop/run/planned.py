@@ -1,6 +1,7 @@
 """The start and the end of a script's run; `loop.py` has the steps between them.
 
 Such a run is called *planned*, since each member has a plan: the batches that it would take alone.
+The node has the phase (`updates/rules/plan/phases.py`), and the script follows at its next call.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from p2pfl.loop.run.place import Place
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
 from p2pfl.updates.rules.collectives.meetings import AFTER_END
+from p2pfl.updates.rules.plan.phases import Phase
 from p2pfl.updates.rules.plan.progress import DONE
 from p2pfl.updates.run import PlannedRun
 
@@ -60,7 +62,6 @@ class Lifecycle:
     ) -> None:
         self.run = run
         self.checked = checked
-        self.wait_s = run.sealer.sealing.terms.wait_s
         self.news = News(thread, run, quiet=quiet)
         self.place = Place(run.meetings.board)
         self.own = OwnSteps(thread, learner, run, checked, self.news.say)
@@ -69,6 +70,7 @@ class Lifecycle:
             self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
         self.leaving = Leaving()
         self.has_last_batch = self.has_ended = self.has_late_steps = False
+        self._course = run.course
         self._joined_model = model
         self._thread = thread
         self._learner = learner
@@ -106,11 +108,11 @@ class Lifecycle:
         Raises:
             RunError: they have not come.
         """
-        run, wait_s = self.run, self.wait_s
-        if not self.news.wait(lambda: run.has_begun or run.is_over, wait_s):
+        run, course = self.run, self._course
+        if not self.news.wait(lambda: course.has_begun or run.is_over, run.wait_s):
             raise RunError(
-                f"the run has not begun after {wait_s / 60:g} min of {run.waiting}. Start all "
-                "members within that time, or raise wait_minutes"
+                f"the run has not begun after {run.wait_s / 60:g} min of {course.waiting}. Start "
+                "all members within that time, or raise wait_minutes"
             )
         self.wait_while_paused()
         self.news.on_begin()
@@ -121,8 +123,8 @@ class Lifecycle:
         Raises:
             RunError: the node has failed.
         """
-        if not self.has_ended and (self.run.waiting or not self._thread.is_running):
-            self.news.wait(lambda: not self.run.waiting)
+        if not self.has_ended and (self._course.waiting or not self._thread.is_running):
+            self.news.wait(lambda: not self._course.waiting)
         if not self.has_ended:
             self.own.follow_replacement()
 
@@ -158,7 +160,7 @@ class Lifecycle:
         """
         if self.has_ended:
             return
-        run, member = self.run, self.run.member
+        run = self.run
         self._learner.notes = {**self._learner.notes, **self._learner.describe()}
         with self.own.without_loaded(puts_back=keeps_loaded):
             if self.pacing is not None and not self.pacing.quota.left:
@@ -167,15 +169,12 @@ class Lifecycle:
                 is_done = False  # the progress says so, unless the run was cut short meanwhile
             self.place.reach(AFTER_END)
             self._thread.call(partial(run.on_last_step, is_done=is_done))
-            is_last = False
-            while not (member.has_stopped or run.last_words):
+            for send in run.last_updates(self.own.close):
                 self.settle()
-                if not member.has_stopped:
-                    self.own.close(is_last=is_last or member.is_alone)
-                is_last = True
+                send()
             self.own.statistics.release()
             self.has_ended = True
-            self.news.wait(lambda: run.agreed_model() or run.last_words)
+            self.news.wait(lambda: run.agreed_model() or self._course.phase is Phase.DONE)
             self.load_agreed()
 
     def settle(self) -> None:
@@ -184,7 +183,7 @@ class Lifecycle:
         Raises:
             RunError: it is being replaced, and that takes too long.
         """
-        if not self._settle(self.wait_s):
+        if not self._settle(self.run.wait_s):
             raise RunError(
                 "the others' model has not arrived, so this member leaves the run to them; "
                 "start it again, or raise wait_minutes"
@@ -221,7 +220,7 @@ class Lifecycle:
         self.is_closed = True
         wants_end = cause == "call" or (cause != "error" and self.has_ended)
         try:
-            if wants_end and self.run.has_begun and self._thread.is_running:
+            if wants_end and self._course.has_begun and self._thread.is_running:
                 self._seal(sync=sync)
             elif not self.has_ended:
                 self._leave(sync=sync)
@@ -231,14 +230,14 @@ class Lifecycle:
             self._thread.stop()
 
     def _seal(self, *, sync: bool) -> None:
+        """End the run, wait for its final seal, and tell the user how it has ended."""
         run = self.run
         self.end(keeps_loaded=True)
         self.place.close(has_failed=False)
-        run.sealer.reported = self._reported
-        self.news.wait(lambda: run.last_words)
-        final = run.sealer.final
+        run.allow_final_seal(self._reported)
+        self.news.wait(lambda: self._course.phase is Phase.DONE)
+        final, last_words = run.final, self._course.last_words
         is_changed = self.digest() != self._written
-        last_words = run.last_words
         if is_changed and self.place.meetings and not self.has_late_steps:
             last_words += (
                 ". The seal is of the last model, not of the one that this script has loaded"
@@ -256,35 +255,25 @@ class Lifecycle:
                 f"this member has come too late, so {wording.model_of(final)} has none of its "
                 "training; start all members again, with swarm.epochs(wait_for=...)"
             )
-        if not (run.sealer.departure.is_partial or run.status.caveat()):
+        if run.status.is_doubtful:
+            self.news.alert(". ".join(filter(None, (last_words, run.status.remedy()))))
+        else:
             self.news.say(last_words)
-            return
-        text = last_words
-        if final is not None and wording.is_own_copy(final):
-            text += (
-                ". If the others have finished, `p2pfl export` on their device gives the run's "
-                "result; otherwise start all members again to complete the run"
-            )
-        elif final is not None and final.is_partial:
-            text += (
-                ". It may have forgotten what the absent knew; start all members again to complete "
-                "the run, or see `p2pfl models` for earlier models"
-            )
-        self.news.alert(text)
 
     def _leave(self, *, sync: bool) -> None:
+        """Send what is unsent, and go without asking for an end."""
         member = self.run.member
         self.place.close(has_failed=True)
-        if self.run.failure:
+        if self._course.phase is Phase.FAILED:
             return
-        if sync and self._thread.is_running and self.run.has_begun:
-            if not member.gossip.is_catching_up and self._settle(SYNC_TIMEOUT_S):
+        if sync and self._thread.is_running and self._course.has_begun:
+            if not member.is_catching_up and self._settle(SYNC_TIMEOUT_S):
                 with self.own.without_loaded(puts_back=False):
                     self.own.close(is_last=False)
                 self.news.wait(lambda: not member.handoff.is_in_flight, _PARTING_S)
             if not self._is_alone:
                 self.own.reload()
-        if self.run.has_begun:
+        if self._course.has_begun:
             log.warning(
                 "leaving the run at %.0f%%, without a sealed model; start this program again to "
                 "go on",

@@ -63,7 +63,7 @@ class Scoreboard:
 
     def standing(self) -> Standing:
         """Return what this member sends with its part of a mean."""
-        limit = self._clock() - self._lifecycle.wait_s
+        limit = self._clock() - self._lifecycle.run.wait_s
         overdue = {key for key, since in self._away_since.items() if since <= limit}
         seats = self._lifecycle.run.member.gossip.roster.seats
         return self.best.standing(overdue | {key for key in seats if seats[key].successor})

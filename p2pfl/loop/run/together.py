@@ -29,6 +29,7 @@ from p2pfl.updates.rules.model.notes import Part
 from p2pfl.updates.rules.model.records import pack
 from p2pfl.updates.rules.model.snapshot import Snapshot
 from p2pfl.updates.rules.model.update import Stream
+from p2pfl.updates.rules.plan.phases import Phase
 from p2pfl.updates.rules.plan.progress import DONE
 
 _HOLDS = 3
@@ -195,7 +196,7 @@ class Together:
             self._thread.post(partial(meetings.add_up_to, counts))
             holders = [part.member for part in parts]
             lifecycle.news.wait(
-                lambda: not meetings.is_adding(holders), lifecycle.wait_s, in_meeting=True
+                lambda: not meetings.is_adding(holders), self._run.wait_s, in_meeting=True
             )
         snapshot = lifecycle.news.ask(self._run.member.freeze)
         self._thread.post(meetings.release)
@@ -239,7 +240,7 @@ class Together:
         """Bring a part to the script's next call, and wait for those of the others."""
         news, run = self._lifecycle.news, self._run
         gathering = news.ask(partial(self._meetings.call, self._place.call, members, own))
-        news.wait(lambda: gathering.parts or run.last_words, in_meeting=True)
+        news.wait(lambda: gathering.parts or run.course.phase is Phase.DONE, in_meeting=True)
         gathering.parts = gathering.parts or (own,)
         self._place.after_call()
         self._members = [part.member for part in gathering.parts]

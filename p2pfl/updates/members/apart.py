@@ -14,6 +14,7 @@ from p2pfl.results.rules.sealing import Sealing
 from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.updates.rules.network import lag
 from p2pfl.updates.rules.network.gossip import Gossip
+from p2pfl.updates.rules.plan.phases import Course
 
 ALL_DONE = {"epochs": "all epochs are done", "steps": "all steps are done"}
 """The reasons that a member states for the regular end of its run."""
@@ -24,18 +25,17 @@ class Apart:
 
     Attributes:
         awaited: those for whose steps this member waits, or did when its run began to end.
-        has_finished_alone: this member did its whole plan before it knew of another.
-        found_too_late: names by id of the trainers that it has seen since.
+        found_too_late: names by id of the trainers that it has seen since it finished alone.
     """
 
-    def __init__(self, node: Components, gossip: Gossip, sealing: Sealing) -> None:
+    def __init__(self, node: Components, gossip: Gossip, sealing: Sealing, course: Course) -> None:
         self.ids: frozenset[str] = frozenset()
         self.awaited: set[str] = set()
-        self.has_finished_alone = False
         self.found_too_late: dict[str, str] = {}
         self._node = node
         self._gossip = gossip
         self._sealing = sealing
+        self._course = course
         self._statements = Reader(STATEMENT)
         self._ignored: set[str] = set()
         self._starts_before_end: dict[str, int] = {}
@@ -74,7 +74,7 @@ class Apart:
     def _across_a_lone_finish(self, members: Set[str]) -> set[str]:
         """That a node has finished says nothing about a run in which it never had a seat."""
         peers, statements = self._node.peers, self._statements.read(self._node.documents.store)
-        if self.has_finished_alone:
+        if self._course.has_finished_alone:
             for peer in peers.trainers():
                 if peers.supports(peer, Capability.UPDATES):
                     self.found_too_late[peer] = peers.peer(peer).name

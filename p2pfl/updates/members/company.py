@@ -25,6 +25,7 @@ from p2pfl.updates.members.namesakes import VOUCHING_S, Namesakes
 from p2pfl.updates.members.quota import is_due
 from p2pfl.updates.members.start import next_run_option
 from p2pfl.updates.rules.network import lag
+from p2pfl.updates.rules.plan.phases import Course
 from p2pfl.updates.rules.plan.progress import DONE, Work
 from p2pfl.updates.rules.plan.seats import Seat
 from p2pfl.updates.rules.plan.shortfall import in_sight
@@ -50,6 +51,20 @@ class _Wait(NamedTuple):
     members: tuple[Work, ...] = ()
 
 
+class Findings(NamedTuple):
+    """What the members' presence means for this one's phase; each is empty if it does not hold.
+
+    Attributes:
+        waiting: says why no step may be taken now.
+        given_up: says why the run must end, since a wait has reached its limit.
+        failure: says why this member must leave the run to the others, and the fix.
+    """
+
+    waiting: str
+    given_up: str
+    failure: str
+
+
 class Company:
     """Call `observe` regularly.
 
@@ -59,21 +74,15 @@ class Company:
     Attributes:
         members: names by id of all that have a plan in this run, this node included.
         present: the ids of those that are here.
-        has_begun: the members have met, and have the same model.
-        waiting: says why no step may be taken now; else empty.
-        given_up: says why the run must end, since a wait has reached its limit; else empty.
-        failure: says why this member must leave the run to the others, and the fix; else empty.
     """
 
     def __init__(
-        self, node: Components, member: Member, sealing: Sealing, *, completes: bool
+        self, node: Components, member: Member, sealing: Sealing, course: Course, *, completes: bool
     ) -> None:
         self.members = {node.id: member.seat.name}
         self.present = frozenset(self.members)
-        self.has_begun = False
-        self.waiting = "starting"
-        self.given_up = self.failure = ""
-        self.apart = Apart(node, member.gossip, sealing)
+        self.course = course
+        self.apart = Apart(node, member.gossip, sealing, course)
         self.missed_end = MissedEnd(node, member, sealing, completes=completes)
         self._node = node
         self._member = member
@@ -87,7 +96,7 @@ class Company:
         self._known_since: dict[str, int] = {}
         self._told: set[str] = set()
 
-    def observe(self) -> None:
+    def observe(self) -> Findings:
         """Follow the roster and the membership."""
         member, progress = self._member, self._member.progress
         seats = [one.seat for one in progress.work.values()]
@@ -104,17 +113,20 @@ class Company:
         if replaced := self._namesakes.replaced(progress.work.values(), self.present, now):
             member.gossip.roster.merge(replaced)
             member.wake()
-        if not self.has_begun:
+        if not self.course.has_begun:
             self._gather(now)
-        self._follow_waits()
-        self._check_identity()
-        self._check_if_too_late()
-        self.missed_end.observe(is_waiting=bool(self.waiting), has_begun=self.has_begun)
+        wait = self._wait(f"{self._sealing.terms.wait_s / 60:g} min at most")
+        self._waits.observe(wait.marks, now)
+        waited_s = min(map(self._waits.seconds, wait.marks), default=0.0)
+        stuck = self._limit_catching_up(wait, waited_s, now)
+        given_up = self._limit_wait_for(wait.members, waited_s)
+        self.missed_end.observe(is_waiting=bool(wait.text), has_begun=self.course.has_begun)
         self._tell_of_old_hosts()
+        return Findings(wait.text, given_up, self._too_late() or self._superseded() or stuck)
 
     def begin_anew(self) -> None:
         """Take note that the node has gone on to another run."""
-        self.has_begun = self._completes = self._is_resumed = self._is_searching = False
+        self._completes = self._is_resumed = self._is_searching = False
         self._began_at, self._known_since, self._told = self._node.clock(), {}, set()
         self._waits = Waits(self._began_at)
         self._namesakes = Namesakes(self._member.seat, self._node.peers, is_resumed=False)
@@ -193,63 +205,68 @@ class Company:
             member.allow_greeting()
             if len(others) >= needed and not is_overdue:
                 member.links.expect_news()
-        self.has_begun = sum(map(self._has_joined, others)) >= needed
+        if sum(map(self._has_joined, others)) >= needed:
+            self.course.on_met()
 
-    def _check_identity(self) -> None:
+    def _superseded(self) -> str:
         incompatible = self._node.incompatible
-        if incompatible.is_superseded or self._member.gossip.is_superseded:
-            self.failure = (
-                "the others know a later start of this member, so its state is from a backup, or "
-                f"was copied; delete {incompatible.home} and start it again under the same name"
-            )
+        if not (incompatible.is_superseded or self._member.gossip.is_superseded):
+            return ""
+        return (
+            "the others know a later start of this member, so its state is from a backup, or "
+            f"was copied; delete {incompatible.home} and start it again under the same name"
+        )
 
-    def _check_if_too_late(self) -> None:
+    def _too_late(self) -> str:
         """A member without `wait_for` must not train alone beside one that is sealing the run."""
         ledger, links = self._sealing.ledger, self._member.gossip.links
         if not self._member.is_alone or self._sealing.ending or ledger.own.members > 1:
-            return
+            return ""
         for peer in (self.apart.ids & links.keys()) - self.restarted():
             theirs, said = ledger.present().get(peer), links[peer].said
             is_closed = said.number > 0 and not said.run
             if is_closed and theirs and theirs.ending in ALL_DONE.values() and theirs.is_asking:
-                self.failure = (
+                return (
                     f"this member has come too late, so the model of {printable(theirs.name)} has "
                     "none of its training; start all members again, with wait_for or --members"
                 )
+        return ""
 
     # --- waiting ---------------------------------------------------------------------------------
 
-    def _follow_waits(self) -> None:
-        now, wait_s = self._node.clock(), self._sealing.terms.wait_s
-        self.waiting, marks, members = self._wait(f"{wait_s / 60:g} min at most")
-        self._waits.observe(marks, now)
-        waited_s = min(map(self._waits.seconds, marks), default=0.0)
-        if marks and not members:
-            self._limit_catching_up(waited_s, now)
-        if self._sealing.ending or self.given_up:
-            return
+    def _limit_wait_for(self, members: tuple[Work, ...], waited_s: float) -> str:
+        """Say why the run ends without these members, once they have been awaited in vain."""
+        if self._sealing.ending or self.course.has_given_up:
+            return ""
         self.apart.awaited = {one.seat.node for one in members}
-        if members and waited_s >= wait_s:
-            how = "took no step" if self.apart.awaited & self.present else "stayed away"
-            self.given_up = f"{_names(members, 2)} {how} for {duration_text(wait_s)}"
+        if not members or waited_s < (wait_s := self._sealing.terms.wait_s):
+            return ""
+        how = "took no step" if self.apart.awaited & self.present else "stayed away"
+        return f"{_names(members, 2)} {how} for {duration_text(wait_s)}"
 
-    def _limit_catching_up(self, waited_s: float, now: float) -> None:
-        """Nobody can tell whose line is at fault, so the side with half of the weight goes on."""
+    def _limit_catching_up(self, wait: _Wait, waited_s: float, now: float) -> str:
+        """Say why this member fails, once updates or a model have been awaited in vain.
+
+        Nobody can tell whose line is at fault, so the side with half of the weight goes on.
+        """
         gossip, wait_s = self._member.gossip, self._sealing.terms.wait_s
-        if waited_s < (stuck_s := min(_STUCK_SHARE * wait_s, _STUCK_MAX_S)):
-            return
+        stuck_s = min(_STUCK_SHARE * wait_s, _STUCK_MAX_S)
+        if wait.members or not wait.marks or waited_s < stuck_s:
+            return ""
         ahead = lag.neighbours_ahead(gossip)
         beside = {key_of(peer) for peer in (gossip.links.keys() & self.present) - ahead}
-        if self.has_begun and self._member.progress.has_half(beside):
+        if self.course.has_begun and self._member.progress.has_half(beside):
             self.apart.ignore(ahead, until=now + stuck_s / _STUCK_SHARE)
             self._waits.forget()
         elif waited_s >= wait_s:
-            self.failure = (
-                f"this member got no further for {duration_text(wait_s)} in {self.waiting}, so it "
+            return (
+                f"this member got no further for {duration_text(wait_s)} in {wait.text}, so it "
                 "leaves the run to the others; check the line, and start it again"
             )
+        return ""
 
     def _wait(self, at_most: str) -> _Wait:
+        """Return the first reason to wait that holds."""
         progress, gossip = self._member.progress, self._member.gossip
         away = [one for one in progress.others.values() if one.seat.node not in self.present]
         if gossip.is_catching_up:
@@ -261,7 +278,7 @@ class Company:
             others = list(progress.others.values())
             mark = f"{sum(gossip.replica.log.batches.values())} batches in all"
             return _Wait(f"catching up with the updates of {_names(others)}", (mark,))
-        if not self.has_begun:
+        if not self.course.has_begun:
             return _Wait(self._gathering())  # a loop gives up with an error, and a task waits on
         self._completes &= bool(away)
         if self._completes:
@@ -329,7 +346,7 @@ class Company:
         """Name the members that are about to fall short, while the run can still make up for it."""
         progress = self._member.progress
         value, members = progress.value(), progress.work
-        if self.waiting or value == DONE or any(one.seat.at_least for one in members.values()):
+        if value == DONE or any(one.seat.at_least for one in members.values()):
             return
         for key, work in members.items():
             known_since = self._known_since.setdefault(key, value)

@@ -19,6 +19,7 @@ from p2pfl.updates.rules.model.notes import Call, Held, Part
 from p2pfl.updates.rules.model.update import Stream
 from p2pfl.updates.rules.network import lag
 from p2pfl.updates.rules.network.link import NO_ROW
+from p2pfl.updates.rules.plan.phases import Course
 
 
 def holding(member: str, origin: bytes, counts: Mapping[Stream, int]) -> Part:
@@ -34,12 +35,13 @@ class Meetings:
         wait_s: how long a call waits for a member that is present.
     """
 
-    def __init__(self, node: Components, member: Member, wait_s: float) -> None:
+    def __init__(self, node: Components, member: Member, course: Course, wait_s: float) -> None:
         self.board = Board(member.seat.key)
         if not node.learner.is_loop:
             self.board.place = NEVER
         self._node = node
         self._member = member
+        self._course = course
         self._wait_s = wait_s
         self._started_at = self._called_at = node.clock()
         self._unfound = set(member.progress.others)
@@ -104,7 +106,7 @@ class Meetings:
         self._unfound -= member.present
         present = member.present | (self._unfound if now < self._started_at + VOUCHING_S else set())
         waited_s = now - self._called_at
-        if not member.gossip.run or waited_s >= 2 * self._wait_s:
+        if not self._course.shares_updates or waited_s >= 2 * self._wait_s:
             return ()
         return present - self.board.awaited() if waited_s >= self._wait_s else present
 

@@ -9,7 +9,7 @@ from p2pfl.core.plan import Plan
 from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, MISSED, SHORT, STEPS, Fact
 from p2pfl.node.components import Components
 from p2pfl.results.rules.phases import TRAINS
-from p2pfl.results.rules.wording import limit_text
+from p2pfl.results.rules.wording import is_own_copy, limit_text
 from p2pfl.results.run_status import other_run_text, rough_time
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.units import count_text, list_text, size_text
@@ -105,6 +105,26 @@ class RunStatus:
             "model may be much worse for it; score it on each member's data, or train again"
         )
 
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether the end is partial, or has a caveat."""
+        return self._sealer.departure.is_partial or bool(self.caveat())
+
+    def remedy(self) -> str:
+        """Tell a script's user what to do after a partial end; nothing after any other."""
+        final = self._sealer.final
+        if final is not None and is_own_copy(final):
+            return (
+                "If the others have finished, `p2pfl export` on their device gives the run's "
+                "result; otherwise start all members again to complete the run"
+            )
+        if final is not None and final.is_partial:
+            return (
+                "It may have forgotten what the absent knew; start all members again to complete "
+                "the run, or see `p2pfl models` for earlier models"
+            )
+        return ""
+
     def facts(self) -> tuple[Fact, ...]:
         """Return what this member's receipt says of its part."""
         own, traffic = self._member.progress.own, self._node.transport.traffic
@@ -171,7 +191,7 @@ class RunStatus:
         if sealing.phase not in TRAINS:
             return found
         if waiting:
-            other = "" if company.has_begun else other_run_text(self._sealer)
+            other = "" if company.course.has_begun else other_run_text(self._sealer)
             return found | {"state": "waiting", "text": waiting + other}
         sites = count_text(len(company.present), "site")
         plan = self._plan
