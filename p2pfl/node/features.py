@@ -10,19 +10,17 @@ import asyncio
 from collections.abc import Callable
 from functools import cached_property
 from importlib import import_module
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Body, Busy, RoundSync, ShareUpdates
+from p2pfl.core.wire.messages import Body, Busy
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.work import Spawn
 
 if TYPE_CHECKING:
-    from p2pfl.lockstep.links import RoundLinks
     from p2pfl.lockstep.member import Member
     from p2pfl.lockstep.mode import LockstepMode
-    from p2pfl.node.components import Components
+    from p2pfl.lockstep.relay import Relay
     from p2pfl.results.keeper import Keeper
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
@@ -34,11 +32,13 @@ if TYPE_CHECKING:
 
 __all__ = [
     "EpochsMode",
+    "Host",
     "Keeper",
     "Lock",
     "LockstepMode",
     "Member",
     "PlannedRun",
+    "Relay",
     "SealedRun",
     "Sealer",
     "TaskTrainer",
@@ -46,11 +46,13 @@ __all__ = [
 
 _MODULES = {
     "EpochsMode": "p2pfl.updates.mode",
+    "Host": "p2pfl.updates.replication.host",
     "Keeper": "p2pfl.results.keeper",
     "Lock": "p2pfl.updates.replication.inbox",
     "LockstepMode": "p2pfl.lockstep.mode",
     "Member": "p2pfl.lockstep.member",
     "PlannedRun": "p2pfl.updates.run",
+    "Relay": "p2pfl.lockstep.relay",
     "SealedRun": "p2pfl.results.sealed_run",
     "Sealer": "p2pfl.results.sealer",
     "TaskTrainer": "p2pfl.updates.task",
@@ -63,71 +65,36 @@ def __getattr__(name: str) -> object:
     return getattr(import_module(_MODULES[name]), name)
 
 
-class RelayOnDemand:
-    """The `hooks.Service` of a host for a lockstep, which is loaded when its first member calls."""
-
-    def __init__(self, node: Components, spawn: Spawn) -> None:
-        self.capabilities: int = Capability.LOCKSTEP.value
-        self.handlers: Handlers = {RoundSync: self}
-        self._node = node
-        self._spawn = spawn
-        self._called = asyncio.Event()
-
-    @cached_property
-    def links(self) -> RoundLinks:
-        """They pass on the notes and updates of the rounds."""
-        from p2pfl.lockstep.relay import Relay
-
-        self._called.set()
-        return Relay(self._node, self._spawn).links
-
-    async def run(self) -> None:
-        """Work until cancelled."""
-        await self._called.wait()
-        await self.links.run()
-
-    def refusal(self, sender: str, request: RoundSync) -> Busy | None:
-        """See `Handler`."""
-        return self.links.refusal(sender, request)
-
-    def on_request(self, sender: str, request: RoundSync) -> tuple[Body, Mixing | None]:
-        """See `Handler`."""
-        return self.links.on_request(sender, request)
-
-
-class HostOnDemand:
-    """The same for a run by epochs.
+class OnDemand:
+    """A host's `hooks.Service` for a kind of run, which is loaded when its first member calls.
 
     Args:
-        sealer: returns the node's, if it has one.
+        request: the type of the members' calls.
+        load: returns the service that answers them.
     """
 
-    def __init__(self, node: Components, sealer: Callable[[], Sealer | None], spawn: Spawn) -> None:
-        self.capabilities: int = Capability.UPDATES.value
-        self.handlers: Handlers = {ShareUpdates: self}
-        node.incompatible.may_host = True
-        self._node = node
-        self._sealer = sealer
-        self._spawn = spawn
+    def __init__(
+        self, capability: Capability, request: type[Body], load: Callable[[], Relay | Host]
+    ) -> None:
+        self.capabilities: int = capability.value
+        self.handlers: Handlers = {request: self}
+        self._load = load
         self._called = asyncio.Event()
 
     @cached_property
-    def host(self) -> Host:
-        """It holds the run's common model."""
-        from p2pfl.updates.replication.host import Host
-
+    def _service(self) -> Relay | Host:
         self._called.set()
-        return Host(self._node, self._sealer(), self._spawn)
+        return self._load()
 
     async def run(self) -> None:
         """Work until cancelled."""
         await self._called.wait()
-        await self.host.run()
+        await self._service.run()
 
-    def refusal(self, sender: str, request: ShareUpdates) -> Busy | None:
+    def refusal(self, sender: str, request: Any) -> Busy | None:
         """See `Handler`."""
-        return self.host.links.refusal(sender, request)
+        return self._service.links.refusal(sender, request)
 
-    def on_request(self, sender: str, request: ShareUpdates) -> tuple[Body, Mixing | None]:
+    def on_request(self, sender: str, request: Any) -> tuple[Body, Mixing | None]:
         """See `Handler`."""
-        return self.host.links.on_request(sender, request)
+        return self._service.links.on_request(sender, request)

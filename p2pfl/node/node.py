@@ -23,7 +23,8 @@ from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.rule import choose_rule
-from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import AGE_MAX, RoundSync, ShareUpdates, SwapMoments
 from p2pfl.errors import ConfigError
 from p2pfl.node import features
 from p2pfl.node.config_checks import check_config, check_throttle, drop_unusable_plan, with_draws
@@ -505,8 +506,17 @@ class Node:
         if self.keeper is not None:
             self.rpc.riders.append(self.keeper.follow_absences(self, saved.provenance))
         if not self.learner.has_data:  # it may be the host through which the members of a run meet
-            gossip.attach("rounds", features.RelayOnDemand(self, self._spawn))
-            gossip.attach("updates", features.HostOnDemand(self, lambda: self.sealer, self._spawn))
+            self.incompatible.may_host = True
+            relay = features.OnDemand(
+                Capability.LOCKSTEP, RoundSync, lambda: features.Relay(self, self._spawn)
+            )
+            host = features.OnDemand(
+                Capability.UPDATES,
+                ShareUpdates,
+                lambda: features.Host(self, self.sealer, self._spawn),
+            )
+            gossip.attach("rounds", relay)
+            gossip.attach("updates", host)
         can_seal = self.config.seal and self.keeps_models and not self.learner.is_loop
         if can_seal and self.keeper is not None:
             run = features.SealedRun(
