@@ -17,7 +17,13 @@ from p2pfl.core.codecs import BYTES, Bytes, Encoded, largest_nbytes
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.replication.blobs import Blobs, Need
+from p2pfl.core.replication.blobs import (
+    FIRST_PART_BYTES,
+    LEAST_PART_BYTES,
+    Blobs,
+    Need,
+    next_part_size,
+)
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import (
     BLOB_PART_BYTES_MAX,
@@ -44,10 +50,6 @@ _POLL_MAX_S = 1.0
 _HEADER_S = 3.0
 _STALLED_S = 3.0
 """A blob that its source has not delivered for so long is asked of everybody."""
-_FIRST_PART_BYTES = 1 << 18
-_LEAST_PART_BYTES = 1 << 14
-_PART_S = 0.5
-"""Parts grow while they take less."""
 _RATE_SHARE = 0.6
 """Of the requests that a peer allows."""
 _PADDING_BYTES = 1 << 20
@@ -61,7 +63,7 @@ class _Link:
     versions: tuple[NoteVersion, ...] = ()
     wants: tuple[Offset, ...] = ()
     asked: tuple[Offset, ...] = ()
-    part_bytes: int = _FIRST_PART_BYTES
+    part_bytes: int = FIRST_PART_BYTES
 
 
 @dataclass(kw_only=True)
@@ -231,12 +233,13 @@ class RoundLinks:
             self._claimed -= claims
         reply = result.body
         if result.failure is not None or not isinstance(reply, RoundSynced):
-            link.part_bytes = max(link.part_bytes // 4, _LEAST_PART_BYTES)
+            smaller = next_part_size(link.part_bytes, None, BLOB_PART_BYTES_MAX)
+            link.part_bytes = max(smaller, LEAST_PART_BYTES)
             link.wants = ()
             return False
         moved = payload or reply.payload
-        if moved is not None and moved.size == link.part_bytes and result.seconds < _PART_S:
-            link.part_bytes = min(2 * link.part_bytes, BLOB_PART_BYTES_MAX)
+        if moved is not None and moved.size == link.part_bytes:
+            link.part_bytes = next_part_size(link.part_bytes, result.seconds, BLOB_PART_BYTES_MAX)
         link.versions = reply.versions
         link.wants = reply.wants
         is_valid = self._take_notes(peer, reply.notes)

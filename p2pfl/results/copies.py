@@ -18,7 +18,13 @@ from p2pfl.core.codecs import Encoded
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout, Vector, read_only
-from p2pfl.core.replication.blobs import Blobs, Need
+from p2pfl.core.replication.blobs import (
+    FIRST_PART_BYTES,
+    LEAST_PART_BYTES,
+    Blobs,
+    Need,
+    next_part_size,
+)
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import COPY_VALUES_MAX, Busy, Copied, CopyModel, Reason, Refused
 from p2pfl.errors import WireError
@@ -28,9 +34,7 @@ from p2pfl.node.work import Spawn
 from p2pfl.ports import Scratch, in_memory
 from p2pfl.support.pages import page_out
 
-_FIRST_VALUES, _LEAST_VALUES = 1 << 16, 1 << 12
-_PART_S = 0.5
-"""Parts grow while they take less."""
+_FIRST_VALUES, _LEAST_VALUES = FIRST_PART_BYTES // 4, LEAST_PART_BYTES // 4
 _RETRY_S = 0.2
 _RETRY_MAX_S = 10.0
 _OWN_PAUSE_MAX_S = 4.0
@@ -163,11 +167,12 @@ class Copies:
         timeout_s = self.rpc.timeout_s(peer, request, nbytes) + self.throttle.transfer_s(nbytes)
         result = await self.rpc.call(peer, request, _HEADER_S + timeout_s)
         if result.failure is not None:
-            return None, count // 4
+            return None, next_part_size(count, None, COPY_VALUES_MAX)
         if not isinstance(result.body, Copied):
             return None, 0
-        is_quick = nbytes > 0 and result.seconds < _PART_S
-        return result.body, min(2 * count, COPY_VALUES_MAX) if is_quick else count
+        if nbytes:
+            count = next_part_size(count, result.seconds, COPY_VALUES_MAX)
+        return result.body, count
 
     # --- replies ---------------------------------------------------------------------------------
 

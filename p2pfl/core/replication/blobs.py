@@ -16,6 +16,17 @@ from p2pfl.core.codecs import Bytes
 from p2pfl.errors import WireError
 from p2pfl.support.pages import page_out, pieces
 
+FIRST_PART_BYTES = 1 << 18
+LEAST_PART_BYTES = 1 << 14
+_PART_S = 0.5
+
+
+def next_part_size(size: int, seconds: float | None, most: int) -> int:
+    """Return the size after a part that took so long, or failed (None); quick parts grow."""
+    if seconds is None:
+        return size // 4
+    return min(2 * size, most) if seconds < _PART_S else size
+
 
 class Need(NamedTuple):
     """The size of a blob that is to be fetched, and the member that should have it."""
