@@ -273,7 +273,7 @@ def test_a_loop_without_epochs_is_named_and_holds_nobody_up(loops, caplog):
     play(loops, a, meanwhile=lambda: loops.run("b", plain))
     assert have_one_result(a)
     assert len(a.seen) == 100
-    assert "b trains without epochs" in caplog.text
+    assert "b trains without epochs, so its weights are mixed into this run" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -43,8 +43,9 @@ class Guests:
             if is_guest and peer not in self._guests:
                 self._guests.add(peer)
                 log.warning(
-                    "%s %s without epochs, so its steps do not count for this run, and its "
-                    "schedule does not follow it; give it the same script and release",
+                    "%s %s without epochs, so its weights are mixed into this run's model, but its "
+                    "steps do not advance the epochs and its schedule does not follow them; give "
+                    "it the same script and release",
                     printable(node.peers.peer(peer).name),
                     "trains" if steps[peer] else "may still be starting. Otherwise it trains",
                 )
