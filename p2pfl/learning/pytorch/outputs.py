@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import math
 import sys
+import threading
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -43,6 +44,10 @@ Call = tuple[tuple[Any, ...], dict[str, Any]]
 
 _CONSTANT = 0.5
 _CPU = torch.device("cpu")
+
+_changing_settings = threading.Lock()
+_earlier_settings: list[ExitStack] = []
+"""For each probe that is running, what restores the global settings that it has found."""
 
 
 def module_outputs(
@@ -242,13 +247,22 @@ def _hides_its_tensors(layer: nn.Module) -> bool:
 
 @contextmanager
 def _plain_float32() -> Iterator[None]:
-    """Compute without gradients, a compiler, and the shortcuts in precision that a program set."""
+    """Compute without gradients, a compiler, and the shortcuts in precision that a program set.
+
+    The compiler and oneDNN are set for all threads, whose blocks may end in any order. Each undoes
+    the latest change, so the last one restores the program's settings. No lock is held meanwhile,
+    since a model that sleeps in a simulation gives another thread its turn.
+    """
     onednn: Any = torch.backends.mkldnn  # multiplies in bfloat16 if the program allows it
-    with ExitStack() as stack:
-        stack.enter_context(torch.no_grad())
-        stack.enter_context(torch.autocast("cpu", enabled=False))
+    with _changing_settings, ExitStack() as stack:
         if "torch._dynamo" in sys.modules:
             stack.enter_context(torch.compiler.set_stance("force_eager"))
         stack.callback(setattr, onednn, "enabled", onednn.enabled)
         onednn.enabled = False
-        yield
+        _earlier_settings.append(stack.pop_all())
+    try:
+        with torch.no_grad(), torch.autocast("cpu", enabled=False):
+            yield
+    finally:
+        with _changing_settings:
+            _earlier_settings.pop().close()

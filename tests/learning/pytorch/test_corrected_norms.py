@@ -81,16 +81,9 @@ def test_a_script_can_export_its_model_in_mid_run():
     assert_near(model.train()(X), CORRECTED)
 
 
-@pytest.fixture
-def compiler():
-    """Its stance is global, and members in threads of an earlier test can leave it switched off."""
-    torch.compiler.reset()
-    with torch.compiler.set_stance("default"):
-        yield
-
-
 @pytest.mark.slow
-def test_a_model_that_is_compiled_already_is_compiled_only_once_more(compiler):
+def test_a_model_that_is_compiled_already_is_compiled_only_once_more():
+    torch.compiler.reset()
     model = nn.Sequential(nn.BatchNorm1d(2, momentum=1.0))
     compiled = torch.compile(model, backend="aot_eager", fullgraph=True)
     compiled(X)
