@@ -12,12 +12,14 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pfl.config import RobustConfig
-from p2pfl.core.aggregation import aggregate, is_enough
+from p2pfl.core.aggregation import RULES, aggregate, is_enough
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.parameters import Vector, read_only
+from p2pfl.core.parameters import Vector, is_finite, read_only
+from p2pfl.errors import RuleError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Executor
+from p2pfl.support.registry import is_built_in
 
 _TOO_FEW_S = 10.0
 
@@ -32,6 +34,7 @@ class Aggregator:
     recorder: Recorder
     clock: Clock
     _too_few_since: float = field(init=False)
+    _has_aggregated: bool = False
 
     def __post_init__(self) -> None:
         self._too_few_since = self.clock()
@@ -50,9 +53,16 @@ class Aggregator:
         with state.snapshot("float32", self.clock()) as snapshot:
             await drive(snapshot.work)
             own = read_only(snapshot.encoded.values())
-            moved = await self.executor(
-                _aggregation_delta, robust.config, own, tuple(arrived.values())
-            )
+            try:
+                moved = await self.executor(
+                    _aggregation_delta, robust.config, own, tuple(arrived.values())
+                )
+            except RuleError as error:
+                if error.is_fatal or not self._has_aggregated:
+                    raise
+                self.recorder.rule_failed(error)  # it has worked, so a peer may be the cause
+                return
+        self._has_aggregated = True
         await drive(state.merge(moved, lineage))
 
     def _warn_if_too_few(self, robust: RobustConfig, neighbours: int) -> None:
@@ -75,4 +85,8 @@ def _aggregation_delta(robust: RobustConfig, own: Vector, others: tuple[Vector, 
     """Return the aggregate minus our own model, (d,) float32; runs in the executor."""
     f = math.ceil(robust.byzantine_fraction * len(others))
     stack = np.stack(others)
-    return aggregate(robust.rule, own, stack, f=f, nnm=robust.nnm) - own
+    result = aggregate(robust.rule, own, stack, f=f, nnm=robust.nnm)
+    if not is_built_in(RULES[robust.rule].aggregate) and not is_finite(result) and is_finite(own):
+        text = f"your aggregation rule '{robust.rule}' returned NaN or infinity"
+        raise RuleError(f"{text}, expected finite values", is_fatal=False)
+    return result - own

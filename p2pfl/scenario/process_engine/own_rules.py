@@ -1,4 +1,4 @@
-"""Checks that real nodes can find the rules and codecs which a script has registered.
+"""Checks that real nodes can find and use the rules and codecs which a script has registered.
 
 A node's process runs the scenario's `code` and its task file or program, and no other script.
 """
@@ -7,17 +7,19 @@ from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from p2pfl.core import aggregation, topology
 from p2pfl.core.codecs import CODECS
+from p2pfl.core.events import Exchanged, Fault, Outcome
 from p2pfl.core.exchange import staleness_rules, weighting
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, RuleError, StateError
 from p2pfl.node.exchange import partners
 from p2pfl.scenario.engine.injectors import is_users
+from p2pfl.scenario.engine.observe import journal_entries
 from p2pfl.scenario.load import topology_rules
 from p2pfl.scenario.own_code import has_code
 from p2pfl.scenario.spec import Scenario
@@ -51,6 +53,23 @@ def own_rules_checked(scenario: Scenario) -> Iterator[None]:
             if what.removesuffix("'") in str(error) and "no such" in str(error):
                 raise _missing(what, file) from error
         raise
+
+
+def check_rules_worked(journals: Sequence[Path]) -> None:
+    """Raise a `RuleError` if the nodes have trained alone because a rule or codec has failed.
+
+    Real nodes survive such failures, so the run would otherwise pass for a result of the rule.
+    """
+    failures: list[str] = []
+    for journal in journals:
+        with suppress(StateError):
+            outcomes = (event.outcome for *_, event in journal_entries(journal, Exchanged))
+            if any(outcome in (Outcome.FLOW, Outcome.SWAP) for outcome in outcomes):
+                return
+            faults = journal_entries(journal, Fault)
+            failures += [fault.detail for *_, fault in faults if fault.kind == "rule"]
+    if failures:
+        raise RuleError(f"no models were mixed: {failures[0]}")
 
 
 def _own_rules(scenario: Scenario) -> Iterator[tuple[str, Path]]:

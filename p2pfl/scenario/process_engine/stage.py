@@ -56,6 +56,7 @@ from p2pfl.scenario.process_engine.config import (
 )
 from p2pfl.scenario.process_engine.faulty_transport import HOST, FaultyNetwork, free_ports
 from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.scenario.process_engine.own_rules import check_rules_worked
 from p2pfl.scenario.process_engine.poller import PULL_VALUES_MAX, Poller, fresh_status
 from p2pfl.scenario.process_engine.processes import TICK_S, Condition, NodeProcess
 from p2pfl.scenario.process_engine.state_dirs import final_models, order_ids
@@ -125,6 +126,8 @@ async def run_processes(
         raise first_exception(group) from None
     finally:
         guard.close()
+    if not stage.has_shared_updates:
+        check_rules_worked([journal for node in stage.nodes for journal in node.journals])
     events = stage.count_events()
     if scenario.duration.settle_steps is not None:
         stage.notes += stalls_by_progress(events, scenario.node.train.cycle_target_s)
@@ -668,6 +671,11 @@ class ProcessStage(Stage):
         return str(status["state"]) if status else "silent" if node.up_since else "starting"
 
     # --- results ----------------------------------------------------------------------------------
+
+    @property
+    def has_shared_updates(self) -> bool:
+        """Whether nodes have called each other with updates, which no journal records."""
+        return bool(self._update_calls)
 
     def count_events(self) -> Recorder:
         """Count the events in the nodes' journals; call it after `end`."""
