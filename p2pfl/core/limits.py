@@ -17,6 +17,7 @@ from typing import TypeVar
 from p2pfl.config import NodeConfig, TrainConfig
 from p2pfl.core.durations import SMOOTHING, CostPause, StallFilter
 
+K = TypeVar("K")
 T = TypeVar("T")
 
 
@@ -25,7 +26,7 @@ def smoothed(mean: float, value: float) -> float:
     return value if mean == 0 else mean + SMOOTHING * (value - mean)
 
 
-def put_bounded(table: dict[str, T], key: str, value: T, limit: int) -> None:
+def put_bounded(table: dict[K, T], key: K, value: T, limit: int) -> None:
     """Store `value` as the newest entry; evict the oldest if there are more than `limit`."""
     table.pop(key, None)
     table[key] = value

@@ -28,6 +28,7 @@ import numpy as np
 from blake3 import blake3
 
 from p2pfl.config import ReputationConfig
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.wire.messages import Reason, Revocation, SignedDigest
 
 POINTS: Mapping[str, float] = {
@@ -125,10 +126,8 @@ class Reputation:
         if not points or peer in self.bans:
             return False
         decayed = self.points(peer, now)
-        record = self._records.pop(peer, None) or _Record()
-        if len(self._records) >= self._limit:
-            del self._records[next(iter(self._records))]
-        self._records[peer] = record
+        record = self._records.get(peer) or _Record()
+        put_bounded(self._records, peer, record, self._limit)
         was_suspended = record.is_suspended and decayed > self._config.resume_at
         record.points, record.since = decayed + points, now
         record.is_suspended = was_suspended or record.points >= self._config.suspend_at

@@ -35,6 +35,7 @@ from p2pfl.core.events import (
     Started,
     Stopped,
 )
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.reachability import VIA
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.wire.messages import Status
@@ -220,7 +221,7 @@ class DashboardState:
         now = self._wall()
         self._merges.append((now, event))
         if event.outcome in ACCEPTED:
-            _put(self._exchanged_at, event.peer, now)
+            put_bounded(self._exchanged_at, event.peer, now, _MAX_PEERS)
         elif event.outcome.startswith((REFUSED, REJECTED)):
             self._on_refusal(
                 event.peer, event.outcome, event.peer, wording.describe_exchange(event)
@@ -232,7 +233,7 @@ class DashboardState:
         """Add a refusal to the timeline at most once a minute: refused peers keep retrying."""
         key, now = (source, why), self._wall()
         if now - self._refused.get(key, -math.inf) >= _REFUSED_AGAIN_S:
-            _put(self._refused, key, now)
+            put_bounded(self._refused, key, now, _MAX_PEERS)
             self._add_entry("refused", peer, detail)
 
     def _on_member(self, event: MemberChanged) -> None:
@@ -240,7 +241,7 @@ class DashboardState:
         if before is None and not wording.is_direct(event):
             # known only from rumours: it may be fake, so wait for direct contact
             return
-        _put(self._incarnations, event.peer, event.incarnation)
+        put_bounded(self._incarnations, event.peer, event.incarnation, _MAX_PEERS)
         kind = wording.kind_of(event, before)
         if kind is not None:
             reason = event.reason
@@ -367,7 +368,7 @@ class DashboardState:
         for member in members:
             # membership emits no event at first contact with a member known from rumours
             if member["is_met"] and member["node"] not in self._incarnations:
-                _put(self._incarnations, member["node"], member["incarnation"])
+                put_bounded(self._incarnations, member["node"], member["incarnation"], _MAX_PEERS)
                 if member["status"] != Status.DEAD:
                     self._add_entry(
                         "joined", member["node"], wording.describe_change(wording.FIRST_CONTACT)
@@ -388,11 +389,3 @@ class DashboardState:
         self._curves.forget_all_but(known)
         for node in self._versions.keys() - known:
             del self._versions[node]
-
-
-def _put(known: dict[Any, Any], key: Any, value: Any) -> None:
-    """Insert into a bounded dict, evicting the oldest entry."""
-    known.pop(key, None)
-    known[key] = value
-    if len(known) > _MAX_PEERS:
-        del known[next(iter(known))]

@@ -31,7 +31,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core.limits import RateLimiter
+from p2pfl.core.limits import RateLimiter, put_bounded
 from p2pfl.errors import NetworkError, PeerError, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.forks import close_on_fork
@@ -439,10 +439,8 @@ class Listener:
         if connection is None:
             return
         # move it to the end of the LRU order, keeping its timestamp
-        since = self._known.pop(connection.host, time.monotonic())
-        if len(self._known) >= self._max_known:
-            del self._known[next(iter(self._known))]
-        self._known[connection.host] = since
+        since = self._known.get(connection.host, time.monotonic())
+        put_bounded(self._known, connection.host, since, self._max_known)
 
     async def _watch(self) -> None:
         """Periodically close silent and stalled connections, until cancelled.
