@@ -34,7 +34,6 @@ class Aggregator:
     recorder: Recorder
     clock: Clock
     _too_few_since: float = field(init=False)
-    _has_aggregated: bool = False
 
     def __post_init__(self) -> None:
         self._too_few_since = self.clock()
@@ -58,11 +57,10 @@ class Aggregator:
                     _aggregation_delta, robust.config, own, tuple(arrived.values())
                 )
             except RuleError as error:
-                if error.is_fatal or not self._has_aggregated:
+                if error.is_fatal:
                     raise
-                self.recorder.rule_failed(error)  # it has worked, so a peer may be the cause
+                self.recorder.rule_failed(error)  # a peer's values may be the cause
                 return
-        self._has_aggregated = True
         await drive(state.merge(moved, lineage))
 
     def _warn_if_too_few(self, robust: RobustConfig, neighbours: int) -> None:
