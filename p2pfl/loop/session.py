@@ -26,6 +26,7 @@ from p2pfl.loop.failures import cause_of, new_error, standing_errors
 from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.lockstep.lockstep import LockstepLoop, Share
 from p2pfl.loop.protocol import CloseCause, Loop
+from p2pfl.loop.script_model import script_model
 from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
@@ -88,8 +89,8 @@ class Session:
         choose = start.choose if self.share is None else start.choose_for_lockstep
         ready = replace(ready, choose_start=choose)
         thread = NodeThread(self.runtime, ready, self.learner, start.check, quiet=self.quiet)
-        self._model = model
-        self.loop = self._make_loop(model, thread)
+        self.model = script_model(model, self.learner, thread.node)
+        self.loop = self._make_loop(thread)
         self.thread = thread
         self.state = thread.state
         joined[self._identity] = self
@@ -103,8 +104,8 @@ class Session:
                 self.learner.opacus.begin(thread.node.incarnation, thread.state.own_steps)
                 self.learner.contract.steps.listeners.insert(0, self.learner.opacus)
 
-    def _make_loop(self, model: Any, thread: NodeThread) -> Loop:
-        parts = model, thread, self.learner, self.runtime.on_steps, self.checked
+    def _make_loop(self, thread: NodeThread) -> Loop:
+        parts = self.model, thread, self.learner, self.runtime.on_steps, self.checked
         if self.share is None:
             return GossipLoop(*parts, choice=self.choice, quiet=self.quiet)
         leave = partial(self.close, "error", sync=False)
@@ -145,11 +146,10 @@ class Session:
         wait_for = members_for(thread.node.config, wait_for)
         gossip.settle()
         run = begin_run(thread, learner, plan, loader, 1 if self.runtime.is_alone else wait_for)
-        lifecycle = Lifecycle(self._model, thread, learner, run, self.checked, quiet=self.quiet)
+        lifecycle = Lifecycle(self.model, thread, learner, run, self.checked, quiet=self.quiet)
         schedules, notes = Schedules(plan, by_step, by_epoch), StepNotes(thread, learner, run)
         self.counter = Counter(lifecycle, learner, schedules, notes)
-        parts = self.counter, thread, learner, self.runtime.on_steps
-        self.loop = EpochsLoop(*parts, has_unseen_weights=gossip.has_unseen_weights)
+        self.loop = EpochsLoop(self.counter, thread, learner, self.runtime.on_steps)
         if not run.saved_run:  # a checkpoint of this run must not have an earlier one's score
             self.counter.note("best", ())
         self.loop.begin()

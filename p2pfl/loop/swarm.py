@@ -263,13 +263,12 @@ class Swarm:
             if session.is_closed:
                 return weights
             session.start(weights)
-        if not isinstance(session.weights, ArrayWeights):
-            raise ConfigError("swarm.mix() is for arrays; a torch module needs swarm.step()")
+        arrays = session.model.as_arrays()
         session.harmless_errors = standing_errors()
         self._refuse_in_meeting("mix")
         if session.started_loop().mix(weights, int(steps), loss):
             self._after_steps()
-        return session.weights.tree()
+        return arrays.held()
 
     @memory_errors()
     def sync(self) -> Any:

@@ -38,6 +38,7 @@ from p2pfl.learning.pytorch.arrays import (
     to_arrays,
 )
 from p2pfl.learning.pytorch.checksums import checksums
+from p2pfl.learning.pytorch.device_copy import differences
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
@@ -205,6 +206,13 @@ class ModuleWeights:
         moves = ((name, self[name] - view.to(self[name])) for name, view in views)
         return {name: move for name, move in moves if move.any()}
 
+    def differs_from(self, written: Vector) -> bool:
+        """Whether there are such `edits`; only checksums cross an accelerator's bus."""
+        parameters = self.parameters()
+        if parameters[0].is_cpu:
+            return bool(self.edits(written))
+        return any(differences(parameters, written))
+
     @torch.no_grad()
     def redo(self, edits: Mapping[str, Tensor]) -> None:
         """Add `edits` to the shared parameters."""
@@ -310,18 +318,15 @@ class ModuleWeights:
         """Whether they are also on the CPU, so that `flat_views` need not copy them."""
         return self.is_exact and all(parameter.is_cpu for parameter in self.parameters())
 
-    def flat_views(self) -> list[Vector]:
-        """What `read` gives, entry by entry; in the module's own memory where that can be."""
-        return list(self._flat_views())
-
     def digest(self) -> bytes:
         """The `model_digest` of what `read` gives, without a copy of the model."""
         digest = blake3(self.layout.digest.encode())
-        for view in self._flat_views():
+        for view in self.flat_views():
             digest.update(view.view(np.uint8).data)
         return digest.digest()
 
-    def _flat_views(self) -> Iterator[Vector]:
+    def flat_views(self) -> Iterator[Vector]:
+        """What `read` gives, entry by entry; in the module's own memory where that can be."""
         for entry in self.layout.entries:
             tensor = self[entry.name.removesuffix(SQRT)].detach().cpu().float()
             yield as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel()

@@ -10,7 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Entry, Layout, Vector
-from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.parameters.settings import Setting, Settings
+from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import TaskError
 from p2pfl.learning.user_code import user_errors, warn_if_all_shared
 from p2pfl.ports import MODEL, State, with_prefix
@@ -30,7 +31,7 @@ class ArrayWeights:
         TaskError: something in it is no array of numbers, or nothing is shared.
     """
 
-    is_exact = is_viewable = False
+    is_exact = is_viewable = has_private_head = False
     """As for `ModuleWeights`; arrays may be of any type."""
 
     def __init__(
@@ -90,6 +91,21 @@ class ArrayWeights:
         """Return a function that subtracts rate x `direction`, (d,), from the shared values."""
         parts = self.layout.views(direction).items()
         return lambda rate: self._replace({n: self._arrays[n] - rate * part for n, part in parts})
+
+    def digest(self) -> bytes:
+        """The `model_digest` of what `read` gives."""
+        return model_digest(self.layout.digest, self.read())
+
+    def edits(self, written: Vector) -> dict[str, Any]:
+        """None: a loop passes all its changes as steps."""
+        return {}
+
+    def local_buffers(self) -> tuple[Setting, ...]:
+        """Arrays have no buffers."""
+        return ()
+
+    def on_shown(self) -> None:
+        """Arrays have no buffers."""
 
     def wait(self) -> None:
         """Nothing is queued."""

@@ -36,6 +36,7 @@ from p2pfl.loop.background.working_copy import Weights, WorkingCopy
 from p2pfl.ports import Evaluation, Learner, State, Update
 
 if TYPE_CHECKING:
+    from p2pfl.learning.pytorch.weights import ModuleWeights
     from p2pfl.loop.watching.contract import Contract
     from p2pfl.loop.watching.opacus import OpacusWatch
     from p2pfl.loop.watching.optimizers import LoopOptimizers
@@ -71,8 +72,7 @@ class LoopLearner(Learner):
     ) -> None:
         timing = timing or Timing()
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
-        self.is_lean = self.layout.size > PART_VALUES and not isinstance(weights, ArrayWeights)
-        self.lends_model = not isinstance(weights, ArrayWeights) and weights.is_viewable
+        self.is_lean, self.lends_model = False, weights.is_viewable
         self.has_peers = self.has_met_peers = False
         self.notes: dict[str, NDArray[Any]] = {}
         self.describe: Callable[[], State] = dict
@@ -84,7 +84,6 @@ class LoopLearner(Learner):
         self.cues = self._cues = Cues(self.layout.size, timing.cpu_clock)
         self._requests: Channel[Vector | None] = timing.channel()
         self._updates: Channel[Update | Exception] = timing.channel()
-        self._copy = WorkingCopy(weights, timing, self._accept, self._send, is_lean=self.is_lean)
         self._is_asked = self._has_warned = False
         self._descend: Callable[[float], None] | None = None
         self._steps = self._steps_max = 0
@@ -101,23 +100,23 @@ class LoopLearner(Learner):
         self.contract: Contract | None = None
         self.opacus: OpacusWatch | None = None
         if not isinstance(weights, ArrayWeights):
-            from p2pfl.loop.watching.contract import Contract
+            self._watch_module(weights, as_list(optimizer))
+        self._copy = WorkingCopy(weights, timing, self._accept, self._send, is_lean=self.is_lean)
+        self._capture()
 
-            self.norm_layers = weights.norm_layers
-            self.contract = Contract(
-                weights, as_list(optimizer), self.schedule, lambda: not self.has_met_peers
-            )
-        if self.contract and (optimizers := as_list(optimizer)):
-            from p2pfl.learning.pytorch.optimizer import training_bytes
-            from p2pfl.learning.pytorch.second_moments import shared_moments
-            from p2pfl.loop.watching.optimizers import LoopOptimizers
+    def _watch_module(self, weights: ModuleWeights, optimizers: list[Any]) -> None:
+        from p2pfl.learning.pytorch.optimizer import training_bytes
+        from p2pfl.learning.pytorch.second_moments import shared_moments
+        from p2pfl.loop.watching.contract import Contract
+        from p2pfl.loop.watching.optimizers import LoopOptimizers
 
+        self.is_lean, self.norm_layers = self.layout.size > PART_VALUES, weights.norm_layers
+        self.contract = Contract(weights, optimizers, self.schedule, lambda: not self.has_met_peers)
+        if optimizers:
             self._optimizers = LoopOptimizers(self.contract.optimizers)
             self.training_bytes = sum(map(training_bytes, optimizers))
             self._rate = self.contract.learning_rate
-            if not isinstance(weights, ArrayWeights):
-                self.moments = shared_moments(self.contract.optimizers, weights)
-        self._capture()
+            self.moments = shared_moments(self.contract.optimizers, weights)
 
     # --- called by the node -----------------------------------------------------------------------
 
@@ -269,13 +268,12 @@ class LoopLearner(Learner):
     def _after_joint_steps(self) -> None:
         """A run with an end promises one model, so its members compare their local buffers too."""
         self.weights.after_training()
-        if self._buffers is None and not isinstance(self.weights, ArrayWeights):
+        if self._buffers is None:
             self._buffers = self.weights.local_buffers()
 
     def compare_classes(self, names: tuple[Any, ...]) -> None:
         """Have peers compare a loader's classes, unless `join` got some or the head is local."""
-        has_own_head = not isinstance(self.weights, ArrayWeights) and self.weights.has_private_head
-        if names and not has_own_head and "classes" not in self.layout.facts:
+        if names and not self.weights.has_private_head and "classes" not in self.layout.facts:
             # a name is numbered by its place in the list, while a number is the label itself
             kind = Kind.NAMES if any(isinstance(one, str) for one in names) else Kind.LABELS
             self._classes = (Setting(kind, CLASSES, brief(", ".join(map(str, names)))),)
@@ -304,6 +302,10 @@ class LoopLearner(Learner):
             raise LearnerError("the weights are not finite")
         return steps, float(self._loss)
 
+    def restore_local(self) -> None:
+        """Set the private values back to those of the latest hand-over."""
+        self.weights.restore(self.state_without_moments())
+
     def undo(self) -> None:
         """Mend the private values and the moments, after steps that have diverged."""
         self.weights.restore(self._captured)
@@ -322,10 +324,6 @@ class LoopLearner(Learner):
     def is_loaded(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into the node's weights since the loop last took them."""
         return self._copy.is_current(mixed)
-
-    def is_current(self, mixed: GossipState) -> bool:
-        """Whether they are loaded, and nothing can be mixed into them."""
-        return self.is_loaded(mixed) and not self.has_peers
 
     def await_request(self, timeout_s: float) -> bool:
         """Wait until the node asks for a cycle of gossip; False if it does not in time."""

@@ -101,9 +101,7 @@ class WorkingCopy:
 
     def edits(self) -> dict[str, Any]:
         """The parameters of a module that differ from `start`, each with its move."""
-        if self._origin is None or isinstance(self._weights, ArrayWeights):
-            return {}
-        return self._weights.edits(self._start.weights)
+        return {} if self._origin is None else self._weights.edits(self._start.weights)
 
     def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into x since z was set."""
@@ -175,13 +173,13 @@ class WorkingCopy:
 
     def _lend(self, mixed: GossipState, *, is_alone: bool) -> None:
         weights = cast("ModuleWeights", self._weights)
-        if not self._accept(weights.flat_views()):
+        if not self._accept(list(weights.flat_views())):
             self.load(mixed)
             self._send(None)
             return
         if self._origin is not mixed.x:
             self.load(mixed)
-        movement = Movement(weights.flat_views(), self._start.weights, self._release)
+        movement = Movement(list(weights.flat_views()), self._start.weights, self._release)
         is_current = is_alone and self.is_current(mixed)
         take_back = partial(self._take_back, mixed, self._origin, is_current=is_current)
         self._origin, self._mixes, self._is_lent = None, mixed.mixes, True

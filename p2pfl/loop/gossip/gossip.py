@@ -1,7 +1,4 @@
-"""The loop's side of gossip: it hands its steps over without waiting, and shows the result.
-
-It keeps the contract in docs/training-loop.md, "What the node writes into your model".
-"""
+"""The loop's side of gossip: it hands its steps over without waiting, and shows the result."""
 
 from __future__ import annotations
 
@@ -10,32 +7,28 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
-from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, WATCH_S, NodeThread
-from p2pfl.loop.protocol import Checked, CloseCause
+from p2pfl.loop.protocol import Checked, CloseCause, Loop
+from p2pfl.loop.script_model import Holds, ScriptModel
 from p2pfl.node.config_checks import idle_without_epochs
 from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.support.pages import page_out
 from p2pfl.support.spool import tell
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
 
 
-class GossipLoop:
+class GossipLoop(Loop):
     """The `Loop` of a program that gossips; once its node has stopped, it trains by itself.
 
     Args:
-        model: what the program has joined with.
         choice: the argument `result` of `join`.
         on_steps: is told of the program's steps; see `Runtime`.
 
     Attributes:
-        has_unseen_weights: a program with arrays has yet to be given those of the checkpoint.
         cure: names what gives this program and its peers a common end.
     """
 
@@ -45,7 +38,7 @@ class GossipLoop:
 
     def __init__(
         self,
-        model: Any,
+        model: ScriptModel,
         thread: NodeThread,
         learner: LoopLearner,
         on_steps: Callable[[int], None],
@@ -61,25 +54,21 @@ class GossipLoop:
         self._learner = learner
         self.on_steps = on_steps
         self.choice = choice
-        self._weights = learner.weights
         self._state = thread.state
         self._keeper = thread.keeper
-        self._shown: Checkpoint | None = None  # a kept model, while it stands in for the latest
-        self._last_shown: Checkpoint | None = None  # a report after `mixed` is still of that one
-        self._is_shown_to_trainer = False
-        self._edits: dict[str, Any] = {}  # the program's, while other weights are in its module
-        self._synced: Vector | None = None
         self._told_of_age = -1
         self._first_steps = self._told_at_steps = self._state.own_steps
-        self._is_closed = False
         # told with the first step, since a script may still call `Swarm.epochs` until then
         self._idle_keys = idle_without_epochs(thread.node.config)
-        self.has_unseen_weights = False
 
     @property
     def provenance(self) -> Provenance:
         """See `Loop`."""
         return self._keeper.latest() if self._shown is None else self._shown.provenance
+
+    @property
+    def _shown(self) -> Checkpoint | None:
+        return self._model.shown if self._model.holds is Holds.SHOWN else None
 
     @property
     def has_shared_result(self) -> bool:
@@ -90,14 +79,13 @@ class GossipLoop:
     def begin(self) -> None:
         """See `Loop`."""
         self._learner.load(self._state)
-        self.has_unseen_weights = self._state.age > 0
+        self._model.is_outdated = self._state.age > 0
 
     def step(self, loss: Any) -> None:
         """See `Loop`."""
-        self._last_shown = None
         with self._checked(is_step=True):
             if self._thread.is_running:
-                self.put_back()
+                self._model.on_step()
                 self._advance(1, loss)
             else:
                 self.on_steps(1)
@@ -115,27 +103,18 @@ class GossipLoop:
         thread.check_memory()
         return False
 
-    def on_stop_condition(self) -> bool:
-        """Have the swarm closed, after which the program trains by itself."""
-        return True
-
     def mix(self, arrays: Any, steps: int, loss: Any) -> bool:
-        """Take the place of `step` for a program that passes arrays; see `Swarm.mix`.
-
-        Returns:
-            Whether they count as training. After a restart, the first give way to the checkpoint.
-        """
-        assert isinstance(self._weights, ArrayWeights)
-        self._shown = self._last_shown = self._synced = None
-        is_unseen, self.has_unseen_weights = self.has_unseen_weights, False
-        if self._is_closed or not self._thread.is_running:
-            self._weights.take(arrays)
+        """See `Loop`."""
+        model = self._model.as_arrays()
+        model.on_step()
+        if model.is_final or not self._thread.is_running:
+            model.is_outdated = False
+            model.take(arrays)
             self.on_steps(steps)
             return False
-        if not is_unseen:
-            self._weights.take(arrays)
+        if is_training := model.take(arrays):
             self._advance(steps, loss)
-        return not is_unseen
+        return is_training
 
     def settle(self) -> None:
         """Make the node's weights and the program's the same, for a run by epochs to start from."""
@@ -145,15 +124,15 @@ class GossipLoop:
             return
         if not learner.is_loaded(self._state):
             learner.load(self._state)
-            self._edits = edits
-            self._redo_edits()
+            self._model.edits = edits
+            self._model.redo_edits()
         if edits:  # as updates, equal edits of all members would be added up
-            self._weights.read(self._state.x)
+            learner.weights.read(self._state.x)
 
     def sync(self) -> Any:
         """See `Loop`."""
         latest = self._load_latest()
-        self._redo_edits()
+        self._model.redo_edits()
         return latest
 
     def result(self, model: str | None) -> Any:
@@ -173,9 +152,9 @@ class GossipLoop:
         if model is None:
             self._explain(kept)
         if kept is None:
-            self._redo_edits()
+            self._model.redo_edits()
             return latest
-        return self._write(kept)
+        return self._show(kept)
 
     def _name_of_result(self) -> str:
         if self.choice is None:
@@ -186,55 +165,32 @@ class GossipLoop:
         await self._keeper.shared.copy_if_shared()
         return await self._keeper.frozen_model(name or self._name_of_result())
 
-    def _write(self, kept: Checkpoint) -> Any:
-        self._shown = self._last_shown = kept
-        if isinstance(self._weights, ArrayWeights) and not self._is_closed:
-            return self._weights.tree(kept.weights)
-        self._weights.write(kept.weights)
-        if not kept.provenance.has_mean:  # an earlier model fits only the local values of its time
-            self._weights.restore(kept.learner)
-        if not isinstance(self._weights, ArrayWeights):
-            self._weights.on_shown()
-        return self.held()
+    def _show(self, kept: Checkpoint) -> Any:
+        return self._model.show(kept, is_earlier=not kept.provenance.has_mean)
 
     def show_to_trainer(self) -> None:
         """Show the mean until `put_back`, which keeps what the trainer's hooks write meanwhile."""
-        if not self._is_shown_to_trainer:  # a checkpoint gets the model that was just validated
+        if not self._model.keeps_edits:  # a checkpoint gets the model that was just validated
             self.show(MEAN)
-            self._is_shown_to_trainer = self._shown is not None
+            self._model.keeps_edits = self._shown is not None
 
     def put_back(self) -> None:
         """See `Loop`."""
-        shown, weights = self._shown, self._weights
-        if shown is not None and not isinstance(weights, ArrayWeights):
-            of_hooks = weights.edits(shown.weights) if self._is_shown_to_trainer else {}
-            with weights.keeping_writes():
-                if not shown.provenance.has_mean:
-                    weights.restore(self._learner.state_without_moments())
-                self._learner.load(self._state)
-                if of_hooks:
-                    weights.redo(of_hooks)
-        self._shown, self._is_shown_to_trainer = None, False
-        self._redo_edits()
+        self._model.put_back()
 
     def discard_changes(self) -> None:
         """See `Loop`."""
-        self._shown, self._is_shown_to_trainer, self._edits = None, False, {}
-        self._weights.restore(self._learner.state_without_moments())
+        self._model.discard_changes()
         self._learner.load(self._state)
 
     def report(self, found: Evaluation) -> None:
         """See `Loop`."""
-        weights = self._synced if self._last_shown is None else self._last_shown.weights
-        if weights is None and self._keeper.is_best(found):
-            room = self._thread.node.scratch(self._state.x.nbytes)
-            weights = self._weights.read(room.view("float32"))
-            page_out(weights)
-        self._thread.report(found, weights, self._last_shown)
+        weights = self._model.evaluated(is_best=self._keeper.is_best(found))
+        self._thread.report(found, weights, self._model.shown)
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
         """See `Loop`."""
-        self._is_closed = True
+        self._model.is_final = True
         try:
             if sync and self._thread.is_running:
                 self.put_back()
@@ -245,7 +201,7 @@ class GossipLoop:
                         "the node was too busy to take the last steps; the swarm lacks them"
                     )
         finally:
-            self._edits = {}
+            self._model.edits = {}
             has_failed = not self._thread.is_running  # then it lacks what the loop has learnt since
             self._thread.stop()
         if not sync or has_failed or self._learner.has_steps:
@@ -254,35 +210,20 @@ class GossipLoop:
         kept = self._keeper.model(self._name_of_result())
         self._explain(kept)
         if kept is not None:
-            self._write(kept)
+            self._show(kept)
         elif self._state.mixes:
-            self._weights.write(self._state.x)
+            self._learner.weights.write(self._state.x)
 
     def _load_latest(self) -> Any:
         """Hand over, exchange, and return the node's own model; edits are set aside."""
-        thread, self._last_shown = self._thread, None
-        if not thread.is_running:
-            return self.held()
-        self.put_back()
-        edits = self._learner.edits()
-        if self._learner.flush(self._state, SYNC_TIMEOUT_S):
-            thread.call(thread.exchange)
-            if isinstance(self._weights, ArrayWeights) and not self._is_closed:
-                self._synced = self._state.x.copy()
-                return self._weights.tree(self._synced)
-            if edits or not self._learner.is_current(self._state):
-                self._learner.load(self._state)
-                self._edits = edits
-        return self.held()
-
-    def _redo_edits(self) -> None:
-        if self._edits and not isinstance(self._weights, ArrayWeights):
-            self._weights.redo(self._edits)
-            self._edits = {}
-
-    def held(self) -> Any:
-        """Return the program's model, in the form in which it has joined."""
-        return self._weights.tree() if isinstance(self._weights, ArrayWeights) else self._model
+        if self._thread.is_running:
+            self.put_back()
+            self._model.shown = None
+            edits = self._learner.edits()
+            if self._learner.flush(self._state, SYNC_TIMEOUT_S):
+                self._thread.call(self._thread.exchange)
+                return self._model.sync(edits)
+        return self._model.held()
 
     def _advance(self, steps: int, loss: Any) -> None:
         for warning in self._idle_keys:
@@ -318,7 +259,7 @@ class GossipLoop:
         latest = self._keeper.latest()
         # an earlier warning, as at a validation, has not counted the steps since
         has_news = kept.age != self._told_of_age or (
-            self._is_closed and self._state.own_steps > self._told_at_steps
+            self._model.is_final and self._state.own_steps > self._told_at_steps
         )
         if latest.has_drifted and has_news:
             self._told_at_steps = self._state.own_steps

@@ -20,7 +20,7 @@ import numpy as np
 
 from p2pfl.config import DeviceConfig
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.parameters import SQRT, Vector
+from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.core.parameters.running_statistics import StatisticsWatch
 from p2pfl.core.results.provenance import Provenance
@@ -33,7 +33,8 @@ from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
-from p2pfl.loop.protocol import Checked, CloseCause
+from p2pfl.loop.protocol import Checked, CloseCause, Loop
+from p2pfl.loop.script_model import ScriptModel
 from p2pfl.node.config_checks import idle_warnings, idle_without_epochs
 from p2pfl.ports import Evaluation
 from p2pfl.support.spool import tell
@@ -132,13 +133,13 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
     return config.model_copy(update={"stop": stop.model_copy(update={"members": share.members})})
 
 
-class LockstepLoop:
+class LockstepLoop(Loop):
     """The `Loop` of a lockstep's member.
 
     When it has waited for a few seconds, it tells the user for whom. Ctrl-C ends every wait.
 
     Args:
-        model, on_steps: as for `GossipLoop`.
+        on_steps: as for `GossipLoop`.
         leave: closes the `Swarm`, and so this loop, after an error.
 
     Attributes:
@@ -150,7 +151,7 @@ class LockstepLoop:
 
     def __init__(
         self,
-        model: Any,
+        model: ScriptModel,
         thread: NodeThread,
         learner: LoopLearner,
         on_steps: Callable[[int], None],
@@ -211,31 +212,35 @@ class LockstepLoop:
             LockstepError: they have not come.
         """
         with self._leaving_on_error():
-            self._begin()
+            share = self._share
+            kinds = " + ".join(type(one).__name__ for one in self._optimizers)
+            own = share.steps, share.round_steps, kinds, share.add_updates
+            self._describe_model()
+            self._thread.call(partial(self._member.begin, *own))
+            self._wait(silent_s=POLL_S)
+            if self._member.has_given_up:
+                raise LockstepError(
+                    f"the lockstep has not begun: {self._member.waiting_text()}. Start all "
+                    "members within that time, or raise wait_minutes"
+                )
+            if (plan := self._own.plan) is not None and is_lopsided(plan):
+                log.warning("%s", wording.lopsided(plan))
+            self._weights.hold()
+            self._say(self._member.describe()["text"])
+            self._next_round()
 
     def step(self, loss: Any) -> None:
         """Count a step; the last of a round waits for the others' updates."""
         with self._checked(is_step=True):
             self._on_steps(1)
+            self._model.on_step()
             with self._leaving_on_error():
                 self._step(loss)
-
-    def mix(self, arrays: Any, steps: int, loss: Any) -> bool:
-        """Return False, since `join` allows a lockstep only with a torch module."""
-        return False
-
-    def await_private_step(self) -> bool:
-        """Return False, since `join` allows no lockstep with a privacy budget."""
-        return False
-
-    def on_stop_condition(self) -> bool:
-        """Have the swarm closed."""
-        return True
 
     def sync(self) -> Any:
         """Put the common model into the loop's; steps of an unfinished round stay in its update."""
         if self._is_closed:
-            return self._model
+            return self._model.held()
         moved = None
         if not self.is_over:  # also without a step, since the program may have edited its weights
             moved = self._weights.read()
@@ -245,7 +250,7 @@ class LockstepLoop:
         if moved is not None and moved.any():
             self._start = self._weights.read(self._start)
             self._start -= moved
-        return self._model
+        return self._model.held()
 
     def result(self, model: str | None) -> Any:
         """See `Loop`."""
@@ -262,12 +267,9 @@ class LockstepLoop:
             )
         return self.sync()
 
-    def put_back(self) -> None:
-        """Do nothing, since no kept model ever takes the place of the common one."""
-
     def discard_changes(self) -> None:
         """Go on from the common model."""
-        self._weights.restore(self._learner.state_without_moments())
+        self._model.discard_changes()
         with self._round.writing():
             self._load()
 
@@ -315,24 +317,6 @@ class LockstepLoop:
         except BaseException:
             self._leave()
             raise
-
-    def _begin(self) -> None:
-        share = self._share
-        kinds = " + ".join(type(one).__name__ for one in self._optimizers)
-        own = share.steps, share.round_steps, kinds, share.add_updates
-        self._describe_model()
-        self._thread.call(partial(self._member.begin, *own))
-        self._wait(silent_s=POLL_S)
-        if self._member.has_given_up:
-            raise LockstepError(
-                f"the lockstep has not begun: {self._member.waiting_text()}. Start all members "
-                "within that time, or raise wait_minutes"
-            )
-        if (plan := self._own.plan) is not None and is_lopsided(plan):
-            log.warning("%s", wording.lopsided(plan))
-        self._weights.hold()
-        self._say(self._member.describe()["text"])
-        self._next_round()
 
     def _step(self, loss: Any) -> None:
         if loss is not None:
@@ -429,10 +413,8 @@ class LockstepLoop:
 
     def _load(self) -> None:
         self._start = None
-        if self._weights.is_exact:
-            self._weights.write(self._thread.state.x)
-        else:
-            self._start = self._weights.load(self._thread.state.x)
+        is_rounded = not self._weights.is_exact
+        self._start = self._model.load_common(self._thread.state.x, read_back=is_rounded)
 
     def _holds_common_model(self) -> bool:
         """Whether the loop's trained weights are still those that `_load` has given it."""
@@ -450,29 +432,23 @@ class LockstepLoop:
         if shares and self._share.add_updates:
             self._thread.call(self._member.on_edits)
         try:
-            data = coding.encode(self._weights.layout, self._arrays(), start, shares)
+            data = coding.encode(self._weights.layout, self._weights.flat_views(), start, shares)
             self._learner.after_round()
         except LearnerError as error:
             from p2pfl.loop.watching.optimizers import LoopOptimizers
 
             log.warning("%s; its steps of this round are dropped", error)
-            self._weights.restore(self._learner.state_without_moments())
+            self._learner.restore_local()
             LoopOptimizers(self._contract.optimizers).clear_non_finite()
             return None
         # a member that left only after this round could keep a slower one waiting for its update
         self._weights.check_layers(is_alone=self._share.members == 1)
-        self._remainder.note(self._arrays(), start, edited, data)
+        self._remainder.note(self._weights.flat_views(), start, edited, data)
         if (common := start[self._statistics.span]).size:
             from p2pfl.learning.pytorch.statistics import read_statistics
 
             self._statistics.record(common, read_statistics(self._weights) - common, self._steps)
         return data
-
-    def _arrays(self) -> Iterator[Vector]:
-        """The shared tensors, flat; those of float32 on the CPU are not copied."""
-        for entry in self._weights.layout.entries:
-            tensor = self._weights[entry.name.removesuffix(SQRT)].detach().cpu().float()
-            yield (tensor.sqrt() if entry.name.endswith(SQRT) else tensor).reshape(-1).numpy()
 
     def _wait(self, silent_s: float = SILENT_S) -> None:
         """Wait until the member lets the loop go on.

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from p2pfl.core.parameters import Vector
-from p2pfl.learning.pytorch.device_copy import DeviceCopy, correct, differences
+from p2pfl.learning.pytorch.device_copy import DeviceCopy, correct
 from p2pfl.learning.pytorch.mirror import Mirrored, add_product, can_mirror, lacking_bytes
 from p2pfl.learning.pytorch.optimizer_watch import TorchOptimizerWatch
 from p2pfl.learning.pytorch.statistics import read_statistics, write_statistics
@@ -25,6 +25,7 @@ from p2pfl.learning.pytorch.tensors import placement
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.run.lent_weights import LentWeights
+from p2pfl.loop.script_model import Aside
 from p2pfl.support.units import size_text
 from p2pfl.updates.rules.local.pieces import Pieces, Trained
 from p2pfl.updates.rules.model.common import Move
@@ -40,6 +41,7 @@ class LentModule:
         self._weights = learner.weights
         self.wait = learner.weights.wait
         self._copied = LentWeights(learner, common)
+        self.merge_moments = self._copied.merge_moments
         self._mirrored: Mirrored | None = None
         self._placed: object = None
         self._offset: Vector | None = None  # of a model that is changed in place
@@ -130,13 +132,7 @@ class LentModule:
             with torch.inference_mode(False), self._weights.writing():
                 (self._mirrored or self._copied).add_offset_back()
 
-    def merge_moments(self) -> None:
-        """See `Weights`."""
-        self._copied.merge_moments()
-
-    # --- showing another model -------------------------------------------------------------------
-
-    def show_mirror(self, common: Vector, moves: Sequence[Move]) -> DeviceCopy | None:
+    def show_mirror(self, common: Vector, moves: Sequence[Move]) -> Aside | None:
         """Set z aside on its device and write the common model, if there is a mirror.
 
         Args:
@@ -146,30 +142,18 @@ class LentModule:
         if not (mirrored and mirrored.has_mirror and self._placed == placement(parameters)):
             return None
         own = DeviceCopy(parameters, read_statistics(weights))
+
+        def write_back() -> None:
+            with weights.writing():
+                own.write_to(weights.parameters())
+            write_statistics(weights, own.statistics)
+
         try:
             with weights.writing():
                 mirrored.write_common(moves)
                 correct(parameters, common)
             write_statistics(weights, common[mirrored.size :])
         except BaseException:  # such as Ctrl-C
-            self.put_back(own)
+            write_back()
             raise
-        return own
-
-    def put_back(self, own: Vector | DeviceCopy) -> None:
-        """Write what was set aside; what its type had rounded away still counts."""
-        if not isinstance(own, DeviceCopy):
-            self._weights.write(own)
-            return
-        with self._weights.writing():
-            own.write_to(self._weights.parameters())
-        write_statistics(self._weights, own.statistics)
-
-    def differs_from(self, written: Vector | DeviceCopy) -> bool:
-        """Whether the parameters have been changed since these were written."""
-        parameters = self._weights.parameters()
-        if isinstance(written, DeviceCopy):
-            return written.differs_from(parameters)
-        if parameters[0].is_cpu:
-            return bool(self._weights.edits(written))
-        return any(differences(parameters, written))
+        return Aside(write_back, lambda: own.differs_from(weights.parameters()), is_swapped=True)

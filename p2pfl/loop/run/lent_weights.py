@@ -26,6 +26,7 @@ class LentWeights:
     """
 
     is_direct = has_masters = False
+    watch = None
 
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
         self._learner = learner
@@ -83,3 +84,6 @@ class LentWeights:
         """See `Weights`."""
         if self._learner.moments is not None:
             self._learner.moments.merge()
+
+    def show_mirror(self, common: Vector, moves: Sequence[Move]) -> None:
+        """See `LentModule`; a copied model has no mirror."""

@@ -18,7 +18,6 @@ class EpochsLoop:
 
     Args:
         pass_virtual_time: lets virtual time pass for the script's steps, in a simulation.
-        has_unseen_weights: a script with arrays has yet to be given those of the checkpoint.
     """
 
     def __init__(
@@ -27,8 +26,6 @@ class EpochsLoop:
         thread: NodeThread,
         learner: LoopLearner,
         pass_virtual_time: Callable[[int], None],
-        *,
-        has_unseen_weights: bool,
     ) -> None:
         self.run = counter.lifecycle.run
         self.counts_partial_batches = False  # a trainer sets it
@@ -39,7 +36,6 @@ class EpochsLoop:
         self._thread = thread
         self._learner = learner
         self._pass_virtual_time = pass_virtual_time
-        self._has_unseen_weights = has_unseen_weights
 
     # --- training --------------------------------------------------------------------------------
 
@@ -71,11 +67,8 @@ class EpochsLoop:
 
     def mix(self, arrays: Any, steps: int, loss: Any) -> bool:
         """Take a step with a script's arrays; False if they give way to those of the checkpoint."""
-        if not self._lifecycle.has_ended:
-            if self._has_unseen_weights:
-                self._has_unseen_weights = False
-                return False
-            self._own.take_arrays(arrays)
+        if not (self._lifecycle.has_ended or self._own.model.as_arrays().take(arrays)):
+            return False
         self.step(loss, steps)
         return True
 
@@ -121,8 +114,7 @@ class EpochsLoop:
             raise ConfigError(
                 f"the run has ended with one model; `p2pfl export --model {model}` gives another"
             )
-        shown = None if lifecycle.has_ended else self._own.show(model)
-        return lifecycle.held() if shown is None else shown
+        return self._own.model.held() if lifecycle.has_ended else self._own.show(model)
 
     def put_back(self) -> None:
         """Undo `show`, unless the run has ended."""
