@@ -8,13 +8,11 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import RunError
-from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.protocol import Checked, CloseCause
@@ -23,6 +21,7 @@ from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.loop.run.pacing import Pacing
 from p2pfl.loop.run.place import Place
+from p2pfl.loop.script_model import ScriptModel
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
 from p2pfl.updates.rules.collectives.meetings import AFTER_END
@@ -38,7 +37,6 @@ class Lifecycle:
     """Waits for the members at the start and in a pause, and agrees on the last model with them.
 
     Args:
-        model: what the script has joined with.
         checked: gives a block in which the model may be written outside a call of `Swarm`.
 
     Attributes:
@@ -50,7 +48,7 @@ class Lifecycle:
 
     def __init__(
         self,
-        model: Any,
+        model: ScriptModel,
         thread: NodeThread,
         learner: LoopLearner,
         run: PlannedRun,
@@ -63,13 +61,12 @@ class Lifecycle:
         self.wait_s = run.sealer.sealing.terms.wait_s
         self.news = News(thread, run, quiet=quiet)
         self.place = Place(run.meetings.board)
-        self.own = OwnSteps(thread, learner, run, checked, self.news.say)
+        self.own = OwnSteps(model, thread, learner, run, checked, self.news.say)
         self.pacing: Pacing | None = None
         if run.quota is not None:
             self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
         self.leaving = Leaving()
         self.has_last_batch = self.has_ended = self.has_late_steps = False
-        self._joined_model = model
         self._thread = thread
         self._learner = learner
         self._weights = learner.weights
@@ -92,11 +89,6 @@ class Lifecycle:
         work = self.run.progress.work.values()
         names = {one.seat.node: one.seat.name for one in work if one.batches}
         return replace(self._thread.keeper.latest(), contributors=names if len(names) > 1 else {})
-
-    def held(self) -> Any:
-        """Return the script's model, in the form in which it has joined."""
-        weights = self._weights
-        return weights.tree() if isinstance(weights, ArrayWeights) else self._joined_model
 
     # --- training --------------------------------------------------------------------------------
 
@@ -207,13 +199,11 @@ class Lifecycle:
         self._model, weights = self.news.ask(agreed)
         layout = self._weights.layout.digest
         if not (self._is_alone and self.digest() == model_digest(layout, weights)):
-            self._weights.write(weights)
+            self.own.model.load_common(weights)
         self._written, self.has_late_steps = self.digest(), False
 
     def digest(self) -> bytes:
         """Return that of the program's model."""
-        if isinstance(self._weights, ArrayWeights):
-            return model_digest(self._weights.layout.digest, self._weights.read())
         return self._weights.digest()
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:

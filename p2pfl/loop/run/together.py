@@ -94,7 +94,7 @@ class Together:
                 first = arrival.call
                 if len(arrival.parts) > 1:
                     lifecycle.own.show_norm_batches(max(one.norm_batches for one in arrival.parts))
-            self.model = lifecycle.held() if shown is None else shown
+            self.model = lifecycle.own.model.held() if shown is None else shown
             yield self.model
         except BaseException:
             place.on_absence()
