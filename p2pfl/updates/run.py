@@ -146,6 +146,7 @@ class PlannedRun(SealedRun):
         trainers = {one.seat.name for one in self.progress.work.values() if one.batches}
         self.is_resumed = seat.name in trainers or replica.attempt > 0
         self.saved_run = run if earlier.seats else 0
+        # a start after a partial end is a further attempt at the same run
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
         self.course, self.wait_s = Course(), sealing.terms.wait_s
         self.company = Company(node, member, sealing, self.course, completes=completes)
@@ -419,7 +420,7 @@ class PlannedRun(SealedRun):
         await self._last.follow(is_complete=is_complete)
         self.course.on_last_updates(has_all=is_complete)
         if not (late or is_complete):
-            late = {node.id}
+            late = {node.id}  # all have stopped, but some updates are still on their way here
         given_up = self.course.ending if self._sealing.ledger.own.has_given_up else ""
         doubt = wording.MAY_BE_SUPERSEDED if company.missed_end.is_possible else ""
         self.sealer.planned = Planned(

@@ -1,8 +1,11 @@
 """Who of a run's members is here, and for whom the others have to wait.
 
-Every wait has a limit. A member that has waited in vain for others ends the run without them, and
-they go on without it. If updates or a model do not arrive, members with half of the weight go on
-without them; a smaller side leaves, and ends nothing.
+While half of the weight is here, the present members take over the steps of the absent. Otherwise
+they pause, and after `stop.wait_minutes` they end their run. That ends nothing for the members
+that they have waited for, even if those turn up before the seal (`apart.py`).
+
+If updates or a model do not arrive, members with half of the weight go on without them; a smaller
+side leaves, and ends nothing.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ class _Wait(NamedTuple):
 
     Attributes:
         text: says why no step may be taken meanwhile; empty if steps go on.
-        marks: see `Waits`; none if it has no limit here.
+        marks: name how far it has come, and its time limit runs until they change (`Waits`).
         members: those who are to take steps; none if this node has to catch up.
     """
 
@@ -305,6 +308,7 @@ class Company:
             and own.batches * DONE > progress.value() * own.seat.most
         ):
             return self._wait_for_progress(away, at_most)
+        # Training goes on. Only `at_least` makes the schedule wait for a small or slow member.
         return self._wait_for([one for one in progress.others.values() if one.seat == slowest], "")
 
     def _wait_for_progress(self, away: list[Work], at_most: str) -> _Wait:

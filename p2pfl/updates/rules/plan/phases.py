@@ -29,7 +29,7 @@ class Phase(Enum):
     SEALING = auto()
     """The present members sign the complete common model (`results/rules/sealing.py`)."""
     SEALED = auto()
-    """It stays until the signers have the model. If a member was away, the result is partial."""
+    """It stays until the other signers have the model, for `stop.wait_minutes` at most."""
     DONE = auto()
     """Its node may leave."""
     FAILED = auto()
@@ -123,7 +123,7 @@ class Course:
         self._take(Event.HAS_LAST_UPDATES if has_all else Event.LACKS_LAST_UPDATES)
 
     def on_seal(self) -> None:
-        """The run has its final seal, so whoever comes now begins another."""
+        """The run has its final seal, so no further update can enter its model."""
         self.shares_updates = False
         self._take(Event.SEAL)
 
