@@ -82,6 +82,9 @@ _FIRST_BATCH_S = 3.0
 """A stream that takes longer is not tried before training, so that the node can start."""
 _CYCLE_WAIT_S = 5.0
 """How long a checkpoint waits for the end of a cycle, to copy an accelerator's moments."""
+_STREAM_ROWS = 10_000
+"""A stream's classes are counted anew after so many rows. A total would outgrow all other members'
+counts, and would still show a class that has ceased to arrive."""
 
 
 class TorchLearner(Learner):
@@ -128,7 +131,7 @@ class TorchLearner(Learner):
         self._peak_rate = 0.0
         self._teacher: Teacher | None = None
         self._distillation: Distillation | None = None
-        self._counted, self._uncounted = np.zeros(0, np.intp), 0.0
+        self._counted, self._uncounted = np.zeros(0, np.intp), 0
         self._in_eval_mode = [layer for layer in module.modules() if not layer.training]
         self._set_training_mode()
         with user_errors("shared()", task.path):
@@ -470,6 +473,8 @@ class TorchLearner(Learner):
         batch = next(self._batches)
         if self._uncounted > 0:  # a `Dataset` or a stream shows its labels only as it is read
             self._count_classes(next(iter(tensors_of(targets_of(batch)))).cpu().numpy())
+            if self._uncounted <= 0 and not self.samples:
+                self._counted, self._uncounted = np.zeros_like(self._counted), _STREAM_ROWS
         return self._closure_of(batch, when)
 
     def _closure_of(self, batch: Any, when: str) -> Callable[[], Loss]:
@@ -512,7 +517,7 @@ class TorchLearner(Learner):
             self._counted = np.zeros(outputs.shape[1], np.intp)
             if self.class_rows is None:
                 self.class_rows = self._counted
-            self._uncounted = loader.samples or math.inf
+            self._uncounted = loader.samples or _STREAM_ROWS
             if isinstance(data, tuple):
                 self._count_classes(data[1])
         values = sum(tensor.numel() for tensor in tensors_of(batch)) // rows_of(batch)
