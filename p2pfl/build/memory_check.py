@@ -8,7 +8,7 @@ from pathlib import Path
 from p2pfl.config import DeviceConfig
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.lan import device
-from p2pfl.node.memory import check_memory, forked_bytes, needed_bytes
+from p2pfl.node.memory import check_memory, forked_bytes, needed_bytes, teacher_bytes
 from p2pfl.ports import Learner
 from p2pfl.support.units import size_text
 
@@ -47,7 +47,18 @@ def estimate_memory(config: DeviceConfig, learner: Learner, state_dir: Path) -> 
             memory.limit,
             size_text(memory.free_bytes),
         )
-    return memory.resident_bytes + need + kept
+    teachers = teacher_bytes(config, learner, has_files=has_files)
+    # No refusal either, since the node may have all classes itself, or never miss a member.
+    if config.check_memory and need + teachers > memory.free_bytes:
+        log.warning(
+            "this node needs about %s more memory, and up to %s to keep absent members' classes, "
+            "but %s leaves %s; free some, or train fewer weights",
+            size_text(need),
+            size_text(teachers),
+            memory.limit,
+            size_text(memory.free_bytes),
+        )
+    return memory.resident_bytes + need + kept + teachers
 
 
 def _kept_by_workers(config: DeviceConfig, learner: Learner) -> int:

@@ -101,6 +101,17 @@ def needed_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> 
     return round(4 * learner.layout.size * sum(one.copies for one in held))
 
 
+def teacher_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> int:
+    """Estimate the most that keeping absent members' classes adds (`results/absences.py`).
+
+    That is the teacher and two later means, unless they live in files, and torch's own copy.
+    """
+    may_teach = not config.is_private and config.fault_model != "byzantine"
+    if learner.class_rows is None or learner.plan or config.kept_models_bytes == 0 or not may_teach:
+        return 0
+    return 4 * learner.layout.size * ((0 if has_files else 3) + (learner.training_bytes > 0))
+
+
 def forked_bytes(config: DeviceConfig, learner: Learner, *, is_forked_once: bool) -> int:
     """Estimate what a loader's forked workers keep: the old content of every page that changes.
 
