@@ -49,8 +49,6 @@ class GossipMode:
     ) -> None:
         self._resumed = resumed
         self._node = node
-        # a peer's call may end a cycle after half of its time
-        node.state.staleness.shortest_cycle_s = node.config.train.cycle_min_s / 2
         if resumed.training_time is not None:
             node.state.staleness.time.restore(*resumed.training_time)
         self.trainer = Trainer(

@@ -7,44 +7,10 @@ import pytest
 
 from p2pfl.build.memory_check import estimate_memory
 from p2pfl.config import DeviceConfig
-from p2pfl.core.wire.messages import Flow
 from p2pfl.lan import device
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.node.memory import needed_bytes
-from tests.core.exchange.test_staleness import PLACE, Timed, either_calls
 from tests.results.test_absences import MODEL, X, Y, learner_of
-
-
-class Withholding(Timed):
-    """Its nodes state no time."""
-
-    def __init__(self, age):
-        super().__init__(age)
-        self.meet("ca")
-        for state in self.nodes.values():
-            state.staleness.has_learnt, state.staleness.shortest_cycle_s = True, 0.05
-
-    def _tell(self, sender, recipient):
-        pass
-
-
-@either_calls
-@pytest.mark.parametrize("age", [400, 10**8])
-def test_a_sleeper_that_states_no_time_gets_the_same_weight_at_any_age(order, age):
-    swarm = Withholding(age)
-    swarm.train(55, c=10)
-    swarm.nodes["c"].x[:] = 1
-    swarm.meet("ac"[::order])
-    assert [swarm.nodes[one].x[0] for one in "ac"] == pytest.approx([1 - PLACE**4, 1])
-
-
-@either_calls
-def test_a_slow_device_that_states_no_time_knows_that_it_was_awake(order):
-    swarm = Withholding(10**8)
-    swarm.train(200, a=0, c=10)
-    swarm.nodes["c"].x[:] = 1
-    assert any(isinstance(swarm.meet("ac"[::order]), Flow) for _ in range(2))
-    assert [swarm.nodes[one].x[0] for one in "ac"] == [0.5, 0.5]
 
 
 def test_a_stream_counts_only_the_classes_of_its_latest_rows(monkeypatch):

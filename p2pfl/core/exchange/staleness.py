@@ -24,7 +24,7 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.config import GossipConfig
-from p2pfl.core.exchange.staleness_rules import HORIZON_CYCLES, RULES, STALE_AGE, Lag, catch_up
+from p2pfl.core.exchange.staleness_rules import RULES, STALE_AGE, Lag, catch_up
 from p2pfl.core.exchange.weighting import Surroundings
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import put_bounded
@@ -70,7 +70,6 @@ class Staleness:
         catch_up_ratio: below this share of its peer's age, a model is replaced.
         assumed_cycle_steps: stands for the length of a cycle until one is known. The first cycle
             after each start has a single step, and counted in those, a lag would be in steps.
-        shortest_cycle_s: turns missed cycles into the least time that they can have taken.
     """
 
     def __init__(self, config: GossipConfig, limit: int, *, trusts_one_peer: bool) -> None:
@@ -87,7 +86,6 @@ class Staleness:
         self._was_discounted: dict[str, bool] = {}
         self._cycle_steps = self.assumed_cycle_steps = 1
         self._own_cycles = 0
-        self.shortest_cycle_s = 0.0
 
     def on_cycle(self, steps: int) -> None:
         """Take the length of an own cycle, since a node may get no request that states one."""
@@ -168,10 +166,9 @@ class Staleness:
         before, steps = self._at_request.get(peer), (ours, theirs)
         put_bounded(self._at_request, peer, steps, self._limit)
         young, old = (0, 1) if ours.age < theirs.age else (1, 0)
-        own, told = self.time.read(peer, ours.age, now), self.time.stated.get(peer)
-        was_awake = not told and young == 0 and self.was_awake(peer, ours.age, theirs.age)
+        own = self.time.read(peer, ours.age, now)
         self.time.on_met(peer)
-        if told:
+        if told := self.time.stated.get(peer):
             times = own, told
             missed_s = times[old].seconds - times[young].seconds - delay_s
             if missed_s > (1 - AWAKE_SHARE) * times[old].apart_s:
@@ -179,8 +176,7 @@ class Staleness:
             # a frozen node makes up some time with the requests that have waited for it
             is_far = missed_s > AWAKE_SHARE * times[old].apart_s
         else:
-            lag = self.lag(ours.age, theirs.age)
-            is_far = not was_awake and (lag.age_ratio < STALE_AGE or lag.missed > HORIZON_CYCLES)
+            is_far = is_behind(steps[young].age, steps[old].age, STALE_AGE)
         # Counts of cycles may take a slow device for a sleeper, so they are believed only if the
         # models are far apart too.
         if before is None or not (is_far and self.has_learnt):
@@ -191,14 +187,6 @@ class Staleness:
         longest = max(before[old].per_cycle, steps[old].per_cycle, 1)
         could = (steps[old].own - before[old].own) / longest
         return ran + 1 + self._config.fresh_cycles < AWAKE_SHARE * could
-
-    def was_awake(self, peer: str, age: int, peers_age: int) -> bool:
-        """Whether the own clock explains the lag behind a peer without a sleep of this node."""
-        if peer in self.time.stated:
-            return self.time.keeps_up_with(peer)
-        lag = self.lag(age, peers_age)
-        missed_s = lag.missed * self.shortest_cycle_s
-        return lag.age_ratio >= STALE_AGE and self.time.apart_s(peer) >= AWAKE_SHARE * missed_s
 
 
 class Reading(NamedTuple):
@@ -253,10 +241,6 @@ class TrainingTime:
             self._ahead, self._was_replaced = None, False
         return Reading(age, self._seconds, self._lived_s - self._met_at.get(peer, 0.0))
 
-    def apart_s(self, peer: str) -> float:
-        """Return for how long the model has trained since it last met a peer."""
-        return self._lived_s - self._met_at.get(peer, 0.0)
-
     def on_met(self, peer: str) -> None:
         """Note an exchange with a peer."""
         if peer in self._met_at:
@@ -266,7 +250,7 @@ class TrainingTime:
 
     def keeps_up_with(self, peer: str) -> bool:
         """Whether the reply that has just come from a peer shows that this node has not slept."""
-        return self.stated[peer].seconds < self._seconds + _TICK_MAX_S
+        return peer in self.stated and self.stated[peer].seconds < self._seconds + _TICK_MAX_S
 
     def on_replaced(self) -> None:
         """Note that the model has caught up with a peer's."""
