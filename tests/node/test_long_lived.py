@@ -13,7 +13,7 @@ from p2pfl.node.memory import needed_bytes
 from tests.results.test_absences import MODEL, X, Y, learner_of
 
 
-def test_a_stream_counts_only_the_classes_of_its_latest_rows(monkeypatch):
+def test_a_stream_slowly_forgets_a_class_that_has_ceased_to_arrive(monkeypatch):
     torch = pytest.importorskip("torch")
     monkeypatch.setattr("p2pfl.learning.pytorch.learner._STREAM_ROWS", 64)
 
@@ -24,11 +24,14 @@ def test_a_stream_counts_only_the_classes_of_its_latest_rows(monkeypatch):
     data = {"train_data": Stream, "test_data": lambda: (X, Y), "batch_size": 32}
     task = Task(name="drift", model=lambda: torch.nn.Linear(3, 3), **data)
     learner, counts = build_learner(task, swarm="drift", seed=0), []
-    for steps in 3, 12:
+    for steps in 3, 8, 20:
         while steps:
             steps -= learner.step(np.zeros(12, np.float32), steps, None).steps
         counts.append(learner.class_rows.tolist())
-    assert counts == [[64, 0, 0], [0, 64, 0]]
+    first, soon_after, long_after = counts
+    assert first == [64, 0, 0]
+    assert 0 < soon_after[0] < soon_after[1]
+    assert long_after == [0, 127, 0]
 
 
 @pytest.mark.parametrize(("keys", "copies"), [({}, 3), ({"kept_models_bytes": 0}, 0)])

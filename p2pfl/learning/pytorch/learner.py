@@ -83,7 +83,7 @@ _FIRST_BATCH_S = 3.0
 _CYCLE_WAIT_S = 5.0
 """How long a checkpoint waits for the end of a cycle, to copy an accelerator's moments."""
 _STREAM_ROWS = 10_000
-"""A stream's classes are counted anew after so many rows. A total would outgrow all other members'
+"""A stream's counts by class are halved after so many rows. A total would outgrow all other members'
 counts, and would still show a class that has ceased to arrive."""
 
 
@@ -474,7 +474,7 @@ class TorchLearner(Learner):
         if self._uncounted > 0:  # a `Dataset` or a stream shows its labels only as it is read
             self._count_classes(next(iter(tensors_of(targets_of(batch)))).cpu().numpy())
             if self._uncounted <= 0 and not self.samples:
-                self._counted, self._uncounted = np.zeros_like(self._counted), _STREAM_ROWS
+                self._counted, self._uncounted = self._counted // 2, _STREAM_ROWS
         return self._closure_of(batch, when)
 
     def _closure_of(self, batch: Any, when: str) -> Callable[[], Loss]:
