@@ -21,7 +21,7 @@ class Phase(Enum):
     GATHERING = auto()
     """It waits until `stop.members` members are here, and have the same model."""
     TRAINING = auto()
-    """It trains at its own pace, also while members with up to half of the weight are away."""
+    """It trains at its own pace, as a rule also while up to half of the weight is away."""
     PAUSED = auto()
     """It waits for members that the run cannot do without, or catches up with the common model."""
     CLOSING = auto()
