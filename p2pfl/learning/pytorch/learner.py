@@ -83,8 +83,8 @@ _FIRST_BATCH_S = 3.0
 _CYCLE_WAIT_S = 5.0
 """How long a checkpoint waits for the end of a cycle, to copy an accelerator's moments."""
 _STREAM_ROWS = 10_000
-"""A stream's counts by class are halved after so many rows. A total would outgrow all other members'
-counts, and would still show a class that has ceased to arrive."""
+"""A stream's counts by class are halved after so many rows. A total would outgrow all other
+members' counts, and would still show a class that has ceased to arrive."""
 
 
 class TorchLearner(Learner):
