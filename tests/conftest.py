@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies
 
+from tests.tiers import further_combinations
+
 # several tests run at a time, and threads of numpy that wait for a core spin; before numpy starts
 os.environ |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 
@@ -83,6 +85,18 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if config.option.markexpr == "not slow" and collection_path.suffix == ".py":
         return bool(_ALL_SLOW.search(collection_path.read_bytes())) or None
     return None
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """Move the further combinations of an `each_choice` test to the extended tier."""
+    made = yield
+    if isinstance(made, list):
+        cases = [one for one in made if not one.get_closest_marker("extended")]
+        if cases and (mark := cases[0].get_closest_marker("each_choice")):
+            for case in further_combinations(cases, **mark.kwargs):
+                case.add_marker(pytest.mark.extended)
+    return made
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects

@@ -45,6 +45,22 @@ def test_each_file_is_in_one_part_even_in_a_new_folder(tier):
     assert sorted(selected) == sorted(files)
 
 
+@pytest.mark.parametrize(
+    ("target", "marks"), [("test-both", "not extended"), ("test-slow", "slow and not extended")]
+)
+def test_the_tests_with_real_processes_come_last(target, marks):
+    found = [words[-2:] for words in calls(target)]
+    assert found == [[marks, "--ignore=tests/integration"], [marks, "tests/integration"]]
+
+
+@pytest.mark.each_choice(shift=1)
+@pytest.mark.parametrize("letter", "ab")
+@pytest.mark.parametrize("number", range(3))
+def test_each_choice_keeps_every_value_in_ci(request, letter, number):
+    is_in_ci = request.node.get_closest_marker("extended") is None
+    assert is_in_ci == (f"{letter}{number}" in ("a1", "b2", "a0"))
+
+
 @needs_a_clone
 def test_the_workflow_runs_every_part():
     workflow = (ROOT / ".github/workflows/ci.yml").read_text()
@@ -55,7 +71,7 @@ def test_the_workflow_runs_every_part():
 @pytest.mark.parametrize(
     ("words", "code", "targets"),
     [
-        ([], 1, ["check", "install", "test SLOWEST=25", "test-slow SLOWEST=25"]),
+        ([], 1, ["check", "install", "test-both SLOWEST=25"]),
         (["check"], 0, ["check", "install"]),
         (["loop"], 1, ["install", "test-part PART=loop SLOWEST=25"]),
         (["loo"], 2, []),

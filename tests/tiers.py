@@ -8,6 +8,30 @@ def slow_cases(*cases):
     return _marked(cases, pytest.mark.slow)
 
 
+def extended_case(*values):
+    """Mark one case for `make test-extended`."""
+    return pytest.param(*values, marks=pytest.mark.extended)
+
+
+def further_combinations(cases, shift=0):
+    """Return the cases of a test that are not needed to try each value of each parameter once.
+
+    The first values of all parameters stay together, then the second ones, and so on, and a shorter
+    list begins again. With `shift`, the list next to the function begins so many values later.
+    """
+    places = [_places(cases, mark.args[0]) for mark in cases[0].iter_markers("parametrize")]
+    first, *others = sizes = [max(one) + 1 for one in places]
+    needed = {((at + shift) % first, *(at % size for size in others)) for at in range(max(sizes))}
+    return [case for case, *place in zip(cases, *places, strict=True) if tuple(place) not in needed]
+
+
+def _places(cases, names):
+    """Number the values of these parameters; by identity, since arrays cannot be compared."""
+    names, known = [names] if isinstance(names, str) else names, {}
+    values = (tuple(id(case.callspec.params[name]) for name in names) for case in cases)
+    return [known.setdefault(one, len(known)) for one in values]
+
+
 def seeds(*, quick=0, slow=0, extended=0, first=0):
     """Return consecutive seeds, with the given number in each tier."""
     numbers = range(first, first + quick + slow + extended)
