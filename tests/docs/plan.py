@@ -61,6 +61,9 @@ SCRIPTS: Mapping[str, str] = {
 }
 """Started side by side, as nodes are; all must end by themselves, with the same model."""
 
+EDITED: Mapping[str, tuple[str, str]] = {"examples/own_loop.py": ("epochs=60", "epochs=10")}
+"""Scripts without an option for their length run as a copy with this change, to end sooner."""
+
 FINISHED: Mapping[str, str] = {
     r"p2pfl node my_task\.py .*--name anna": "the tutorial waits until training brings no gain",
 }

@@ -41,7 +41,7 @@ from p2pfl.cli.topology import resolve_rule
 from p2pfl.errors import P2pflError
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sweep.sweep import plan_sweep
-from tests.docs.plan import ELSEWHERE, FINISHED, PARSED, SCRIPTS, SHORT, matching
+from tests.docs.plan import EDITED, ELSEWHERE, FINISHED, PARSED, SCRIPTS, SHORT, matching
 from tests.docs.reading import ROOT, Cell, Command, Listing, Step
 from tests.integration.netns import Lan
 
@@ -270,6 +270,15 @@ class Session:
         else:
             self._query(command, text)
 
+    def _with_edited_script(self, text: str) -> str:
+        if (script := text.split()[1]) not in EDITED:
+            return text
+        source, (old, new) = (ROOT / script).read_text("utf-8"), EDITED[script]
+        assert old in source
+        if not (copy := self._folder / Path(script).name).exists():  # another laptop may read it
+            copy.write_text(source.replace(old, new), "utf-8")
+        return text.replace(script, shlex.quote(str(copy)))
+
     def _fill_in(self, text: str) -> str:
         """Fill in this host's name, the first node's port, and the last request or invitation."""
         text = text.replace("my-laptop", socket.gethostname()[:64])
@@ -334,6 +343,7 @@ class Session:
         out, errors = (self._folder / f"{count}.{kind}" for kind in ("out", "errors"))
         if is_script := matching(text, SCRIPTS):
             errors = out  # a loop's node tells everything on stderr
+            text = self._with_edited_script(text)
         with out.open("ab") as stdout, errors.open("ab") as stderr:
             process = self._popen(host, f"exec {text}", stdout, stderr)
         node = Node(command, host, process, out, errors)

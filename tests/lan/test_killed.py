@@ -20,6 +20,7 @@ from typing import Any
 import pytest
 
 from p2pfl.support.atomic_write import TEMPORARY
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -155,7 +156,7 @@ def script(text: str, *values: object) -> list[Any]:
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
-@pytest.mark.parametrize(("sessions_before", "step"), [(0, 17), (2, 47)])
+@pytest.mark.parametrize(("sessions_before", "step"), [(0, 17), extended_case(2, 47)])
 def test_a_kill_at_any_line_loses_no_acknowledged_state(sessions_before: int, step: int) -> None:
     places = script(SESSIONS, sessions_before, step)
     assert len(places) * step > 300

@@ -124,6 +124,7 @@ def quick_disk(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("has_ids", [False, True])
 @pytest.mark.parametrize(
     ("model", "seed"), [*(("numpy", seed) for seed in range(12)), ("torch", 0), ("torch", 4)]

@@ -110,6 +110,7 @@ def unfreezes(run):
     run.train(80)
 
 
+@pytest.mark.each_choice
 @both_modes
 @pytest.mark.parametrize("habit", [*MASTERS, prunes_for_a_while, unfreezes])
 def test_each_member_learns_the_items_of_the_other(loops, caplog, options, habit):
@@ -275,6 +276,7 @@ def test_a_lockstep_refuses_a_schedule_free_optimizer_before_it_trains(tmp_path)
         run.join(state_dir=tmp_path, bind="127.0.0.1", mdns=False, **LOCKSTEP)
 
 
+@pytest.mark.each_choice
 @both_modes
 @pytest.mark.parametrize("habit", [drops_a_layer, fixes_a_bias])
 def test_members_may_give_up_a_parameter(loops, caplog, options, habit):
@@ -527,6 +529,7 @@ def test_every_member_names_a_mistyped_rate_and_shows_all_side_by_side(loops, ca
     assert caplog.text.count(text) == 2
 
 
+@pytest.mark.each_choice(shift=1)
 @both_modes
 @pytest.mark.parametrize("level", [lambda step: step / 1000, lambda step: 0.9**step])
 def test_a_schedule_that_is_out_of_step_is_no_mistake(loops, caplog, options, level):

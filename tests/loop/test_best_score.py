@@ -59,6 +59,7 @@ def test_a_newcomer_voids_the_earlier_scores(loops):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("names", ["a", "ab"])
 @pytest.mark.parametrize("by_steps", [False, True])
 def test_the_best_score_survives_a_quick_restart(loops, caplog, names, by_steps):

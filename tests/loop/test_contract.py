@@ -106,6 +106,7 @@ def program(seed, target, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("options", [{"result": "mean"}, {"members": 2, "steps": 24}])
 @pytest.mark.parametrize("seed", range(4))
 def test_all_that_is_not_shared_is_always_as_in_a_plain_loop(loops, seed, options):
@@ -235,6 +236,7 @@ def callback_of(library, **options):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
 @virtually
@@ -263,6 +265,7 @@ def test_what_any_hook_of_a_trainer_writes_is_kept(loops, tmp_path, fit, order):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("norm", [nn.Identity, nn.BatchNorm1d])
 @pytest.mark.parametrize("members", [None, 2])

@@ -10,6 +10,7 @@ from p2pfl.errors import ConfigError, RunError
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops, join
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -18,7 +19,7 @@ def trio(**given):
     return [Script(name, wait_for=3, **given) for name in "abc"]
 
 
-@pytest.mark.parametrize("signs", [False, True])
+@pytest.mark.parametrize("signs", [extended_case(False), True])
 def test_a_fast_member_takes_the_steps_that_a_slow_one_lacks(signs):
     loops = Loops(signs=signs)
     loops.host("b", 0.06)

@@ -10,6 +10,7 @@ import pytest
 from p2pfl.errors import ConfigError
 from p2pfl.integrations.overrides import Overrides
 from tests.loop.trainers import EPOCH_STEPS, EPOCHS, PLATEAU, STEPS, Fit
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -77,7 +78,7 @@ def test_alone_it_resumes_as_the_plain_trainer(loops, tmp_path, library):
         (HF, BY_STEPS | {"max_steps": 22}),
         (LIGHTNING, {}),
         (LIGHTNING, {"max_epochs": 1, "accumulate_grad_batches": 1}),
-        (LIGHTNING, {"max_steps": STEPS, "max_epochs": None, "shuffle": False}),
+        extended_case(LIGHTNING, {"max_steps": STEPS, "max_epochs": None, "shuffle": False}),
     ],
 )
 def test_unequal_trainers_follow_one_schedule_to_one_model(loops, tmp_path, library, options):
@@ -106,6 +107,7 @@ def test_a_slow_trainer_does_the_share_of_its_plan_that_is_asked_for(loops, tmp_
     assert slow.steps >= 0.75 * STEPS
 
 
+@pytest.mark.each_choice
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("resumes", [False, True])
 def test_a_fast_trainer_goes_on_after_an_interruption(loops, tmp_path, caplog, library, resumes):

@@ -40,6 +40,7 @@ def test_every_habit_is_drawn():
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize(
     "options", [{}, {"members": 3, "steps": STEPS}], ids=["gossip", "lockstep"]
 )

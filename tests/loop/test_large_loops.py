@@ -83,6 +83,7 @@ def test_a_flow_reaches_the_model_at_its_next_step(size):
         assert all(in_model[1:] >= in_node[:-1] - 1e-3)
 
 
+@pytest.mark.each_choice(shift=1)
 @pytest.mark.parametrize("size", [SIZES["small"], SIZES["lean"]])
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_no_step_and_no_end_waits_for_a_peer_in_a_long_step_or_an_evaluation(size, evaluates):

@@ -13,6 +13,7 @@ from torch import nn
 from p2pfl.core.parameters.halves import Halves
 from p2pfl.sim.threads import VirtualQueue
 from tests.loop.programs import Loops, join, meet
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +58,7 @@ def test_a_loop_alone_takes_the_steps_of_a_plain_one_and_its_node_has_them():
     Loops().together(a=program)
 
 
-@pytest.mark.parametrize("mishap", [None, "nan", "cast", "replaced"])
+@pytest.mark.parametrize("mishap", [extended_case(None), "nan", "cast", "replaced"])
 def test_two_loops_meet_between_their_optima(mishap):
     def program(target, mishap):
         model = network()

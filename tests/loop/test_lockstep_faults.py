@@ -21,6 +21,7 @@ from tests.loop.lockstep import (
 )
 from tests.loop.programs import Loops, join
 from tests.loop.test_lockstep import EAST, NORTH, Slope
+from tests.tiers import extended_case
 
 SUM = [30 * RATE] * 2
 USUAL = {"members": 2, "steps": 20, "add_updates": True}
@@ -294,6 +295,6 @@ def test_each_member_sends_its_update_once_and_no_model(loops):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, extended_case(1), 2])
 def test_loss_kills_and_returns_end_in_one_model(seed):
     lockstep_fuzz.play(seed)

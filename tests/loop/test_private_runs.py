@@ -310,6 +310,7 @@ def test_noise_from_any_seed_gets_a_warning(seed, secure_mode, caplog):
     assert caplog.text.count("secure_mode=True") == 1
 
 
+@pytest.mark.each_choice
 @pytest.mark.parametrize("kind", ["own", "hooks"])
 @pytest.mark.parametrize("listed", [[], list("0123456789")])
 def test_unlisted_classes_stay_here_and_are_warned_of(kind, listed, tmp_path, monkeypatch, caplog):

@@ -11,6 +11,7 @@ from p2pfl.sim.threads import sleep
 from tests.loop.epochs import add_host, have_one_result, play
 from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import join
+from tests.tiers import extended_case
 
 both_ways = pytest.mark.parametrize("by_steps", [False, True])
 
@@ -22,6 +23,7 @@ def three(loops, **terms):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @both_ways
 @pytest.mark.parametrize("has_host", [False, True])
 def test_unequal_members_get_one_model_and_one_number(loops, caplog, by_steps, has_host):
@@ -64,7 +66,7 @@ def test_a_member_that_is_slow_to_go_on_skips_no_meeting(loops):
 
 
 @pytest.mark.slow
-@both_ways
+@pytest.mark.parametrize("by_steps", [extended_case(False), True])
 def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, by_steps):
     a, b, c = three(loops, by_steps=by_steps)
     c.meets = lambda at: False
@@ -76,7 +78,7 @@ def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, 
 
 
 @pytest.mark.slow
-@both_ways
+@pytest.mark.parametrize("by_steps", [False, extended_case(True)])
 def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog, capsys, by_steps):
     a, b, c = three(loops, by_steps=by_steps, count=12, options={"checkpoint_every_s": 1.0})
 
@@ -141,7 +143,7 @@ def test_a_stalled_script_is_awaited_for_wait_minutes_and_then_gets_the_others_n
 
 
 @pytest.mark.slow
-@both_ways
+@pytest.mark.parametrize("by_steps", [False, extended_case(True)])
 def test_all_break_at_one_meeting_and_the_end_is_complete(loops, by_steps):
     scripts = three(loops, by_steps=by_steps, inside=lambda swarm, at: at == 2)
     play(loops, *scripts)

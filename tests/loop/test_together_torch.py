@@ -115,17 +115,13 @@ def test_a_scheduler_follows_the_swarms_step(loops, caplog):
 @pytest.mark.parametrize(
     ("rate", "is_told"),
     [
-        (lambda rank, step, own: 0.5 ** (rank * (step > 30)), True),  # a plateau of its own
         (lambda rank, step, own: 0.97**own, True),  # a scheduler that the script steps
-        (lambda rank, step, own: min(own / 10, 1) * 0.3**rank, True),
         (lambda rank, step, own: min(own / 25, 1), False),
-        (lambda rank, step, own: 0.1 if own < 15 else 1, False),
-        (lambda rank, step, own: min(step / 25, 1) * (1 - step / 100) ** 2, False),
-        (lambda rank, step, own: 0.1 ** (step // 30), False),
-        (lambda rank, step, own: 1 - step % 7 / 7, False),
     ],
 )
 def test_only_rates_that_stay_apart_are_warned_of(loops, caplog, rate, is_told):
+    """`tests/updates/rules/test_comparison.py` has further schedules."""
+
     def program(rank):
         site = Site(rank)
         with site.join() as swarm:
@@ -180,6 +176,7 @@ def test_the_example_by_steps_saves_one_good_file(loops, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("meets_first", [False, True])
 @pytest.mark.parametrize("pause_s", [0, 2])
 def test_a_best_file_that_all_load_in_mid_run_is_taken_once(loops, caplog, meets_first, pause_s):

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 from p2pfl.errors import ConfigError
 from tests.loop.test_epochs_trainers import BOTH, BY_STEPS, HF, LIGHTNING, ON_PLATEAU, have_one_seal
 from tests.loop.trainers import EPOCHS, STEPS, Fit
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -68,6 +69,7 @@ def warnings_in(caplog):
 BY_BATCHES = {"val_check_interval": 8, "check_val_every_n_epoch": None}
 
 
+@pytest.mark.each_choice
 @pytest.mark.parametrize("small_s", [0.5, 2.5])
 @pytest.mark.parametrize(
     ("library", "options"),
@@ -182,6 +184,7 @@ def test_a_score_that_lacks_a_member_counts_only_once_it_is_given_up(
         assert "may fit only the others' data" in caplog.text
 
 
+@pytest.mark.each_choice
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("lost", ["large", "small"])
 @pytest.mark.parametrize("resumes", [False, True])
@@ -254,8 +257,9 @@ def test_trainers_over_streams_meet_by_their_steps(loops, tmp_path, library):
     assert (large.scores, best_of(large)) == (small.scores, best_of(small))
 
 
+@pytest.mark.each_choice
 @pytest.mark.parametrize("library", BOTH)
-@pytest.mark.parametrize("rows", [12, 30])
+@pytest.mark.parametrize("rows", [extended_case(12), 30])
 def test_a_late_trainer_joins_the_meetings(loops, tmp_path, library, rows):
     options = {"max_steps": 3 * STEPS} | ({} if library == HF else {"max_epochs": None})
     large, small = unlike(loops, tmp_path, library, options)

@@ -17,6 +17,7 @@ from p2pfl.node.throttle import SAMPLE_EVERY_S, THROTTLED, Throttle
 from p2pfl.ports import Checkpoint, DeviceState, Traffic
 from p2pfl.support.units import DAY_MIN
 from tests.node.swarm import FAST, Memory, Quadratic, Swarm, virtual
+from tests.tiers import extended_case
 
 EVENING = 22 * 60 - 1
 """Monday, a minute before it is quiet."""
@@ -58,15 +59,18 @@ def start_with_one_limited(swarm: Swarm, names: str, rate: float) -> np.ndarray:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("seconds", [12, extended_case(SECONDS)])
 @virtual
-async def test_a_rate_limited_node_uses_its_rate_and_loses_no_exchange(swarm: Swarm) -> None:
+async def test_a_rate_limited_node_uses_its_rate_and_loses_no_exchange(
+    swarm: Swarm, seconds: int
+) -> None:
     total = start_with_one_limited(swarm, "abcd", RATE)
     await asyncio.sleep(2)
     traffic = swarm.nodes["a"].transport.traffic
     before = traffic.bytes_in + traffic.bytes_out
-    await asyncio.sleep(SECONDS)
+    await asyncio.sleep(seconds)
     moved = traffic.bytes_in + traffic.bytes_out - before
-    assert moved == pytest.approx(RATE * SECONDS, rel=0.1)
+    assert moved == pytest.approx(RATE * seconds, rel=0.1)
     assert swarm.nodes["a"].throttle.throttled[0].startswith("exchanges ")
     assert "MB/s" in swarm.nodes["a"].throttle.throttled[0]
     # it only does the same more slowly

@@ -33,6 +33,7 @@ def pair(swarm, of_large, of_small, *, is_hosted=False, rows=100):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("is_hosted", [False, True])
 @pytest.mark.parametrize(
     ("of_large", "of_small", "share"),

@@ -15,6 +15,7 @@ from tests.report.test_command import page_of
 from tests.results.runs import Run, until_ended
 from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import until
+from tests.tiers import extended_case
 
 
 def as_in_open_swarm(receipt):
@@ -102,7 +103,10 @@ def test_later_reports_name_a_site_that_has_withdrawn_and_the_class_that_left_wi
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "words"),
-    [("north", "At north, another node has trained"), ("laptop", "Which records north trained on")],
+    [
+        ("north", "At north, another node has trained"),
+        extended_case("laptop", "Which records north trained on"),
+    ],
 )
 def test_a_site_on_a_new_computer_does_not_vouch_for_its_test_records(tmp_path, name, words):
     run = Run(tmp_path)

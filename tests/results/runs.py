@@ -7,12 +7,15 @@ from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import Events, Sites, until
 
 NAMES = ("east", "north", "west")
+SLOW_STEP_S = 0.01
+"""Makes a run cheaper that waits mostly for seconds to pass, and not for steps."""
 
 
 class Run(Sites):
-    """Sites that take about 400 steps a second."""
+    """Sites that take about 400 steps a second, by default."""
 
-    def __init__(self, folder, **options):
+    def __init__(self, folder, step_s=0.002, **options):
+        self._step_s = step_s
         train = {"cycle_min_s": 0.25, "cycle_target_s": 0.25, "steps_max": 100}
         events = Events(lambda event: isinstance(event, Stopped))
         options = {"label": "state", "ignore": "cost", "batch_size": 8, "train": train} | options
@@ -22,7 +25,7 @@ class Run(Sites):
         return [self.site(name, seed, **options) for seed, name in enumerate(NAMES[:count])]
 
     def site(self, name, seed=0, rows=None, **options):
-        return self.add(name, rows or patients(150, seed), step_s=0.002, **options)
+        return self.add(name, rows or patients(150, seed), step_s=self._step_s, **options)
 
     def reason(self, host):
         """Why its node stopped last."""

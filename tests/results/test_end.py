@@ -9,9 +9,10 @@ from p2pfl.core.generations import age_of, steps_of
 from p2pfl.core.results.seal import Why
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.results.rules.sealing import PLATEAU
-from tests.results.runs import Run, run_of, until_ended, until_sealed
+from tests.results.runs import SLOW_STEP_S, Run, run_of, until_ended, until_sealed
 from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import until
+from tests.tiers import extended_case
 
 
 def names(sites):
@@ -72,7 +73,7 @@ def test_finish_ends_a_run_without_members_and_never_the_next(tmp_path):
 
 @pytest.mark.slow
 def test_the_run_ends_with_a_model_that_an_absent_site_has_signed_and_it_gets_that_later(tmp_path):
-    run = Run(tmp_path, members=3, wait_minutes=0.25)
+    run = Run(tmp_path, SLOW_STEP_S, members=3, wait_minutes=0.25)
     east, north, west = run.add_sites()
     host = run.add("host")
 
@@ -109,7 +110,7 @@ def test_the_first_stop_condition_ends_the_run_for_all_even_one_that_forgot_memb
 
 @pytest.mark.slow
 def test_sites_that_stop_one_after_another_without_members_have_one_result(tmp_path):
-    run = Run(tmp_path)
+    run = Run(tmp_path, SLOW_STEP_S)
     sites = [run.site(name, at, minutes=0.1 + at / 15) for at, name in enumerate("abc")]
 
     async def script():
@@ -124,7 +125,7 @@ def test_sites_that_stop_one_after_another_without_members_have_one_result(tmp_p
 
 @pytest.mark.slow
 def test_a_node_of_an_earlier_release_mixes_is_named_and_does_not_count(tmp_path):
-    run = Run(tmp_path)
+    run = Run(tmp_path, SLOW_STEP_S)
     east, north = run.add_sites(2, members=3)
     old = run.site("old", 2, seal=False)
 
@@ -177,10 +178,10 @@ def test_a_site_with_a_full_disk_states_no_result_and_ends_once_it_has_room(tmp_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("members", "place"), [(2, 0), (2, 1), (None, 1)])
+@pytest.mark.parametrize(("members", "place"), [(2, 0), extended_case(2, 1), (None, 1)])
 def test_a_site_whose_disk_stays_full_ends_by_naming_it(tmp_path, members, place):
     """One of the two sites is the proposer, which must let the other one end too."""
-    run = Run(tmp_path, cycles=20, members=members)
+    run = Run(tmp_path, SLOW_STEP_S, cycles=20, members=members)
     sites = run.add_sites(2)
     full, other = sites[place], sites[1 - place]
 
@@ -202,7 +203,7 @@ def test_a_site_whose_disk_stays_full_ends_by_naming_it(tmp_path, members, place
     run.play(script)
 
 
-@pytest.mark.parametrize("trained_on", [1, 10**6])
+@pytest.mark.parametrize("trained_on", [extended_case(1), 10**6])
 @pytest.mark.slow
 def test_a_restored_model_replaces_the_others_whatever_their_age(tmp_path, trained_on):
     run = Run(tmp_path)

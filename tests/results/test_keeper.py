@@ -24,6 +24,7 @@ from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.testing import Swarm
 from tests.node.swarm import NAMES, Quadratic, targets, virtual
 from tests.node.test_schedule import Decayed
+from tests.tiers import extended_case
 
 PACE = {"cycle_min_s": 0.25, "evaluate_every_s": 1.0}
 
@@ -61,7 +62,7 @@ def accuracy(directory, choice=None):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("own_test", [False, True])
+@pytest.mark.parametrize("own_test", [extended_case(False), True])
 @virtual
 async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
     swarm, tmp_path, own_test

@@ -7,9 +7,10 @@ import pytest
 from p2pfl.core.results.seal import SINCE
 from p2pfl.results.rules.wording import SPENT
 from tests.products.tables.made_up import patients
-from tests.results.runs import NAMES, Run, run_of, until_ended, until_sealed
+from tests.results.runs import NAMES, SLOW_STEP_S, Run, run_of, until_ended, until_sealed
 from tests.results.test_protection import spec  # noqa: F401
 from tests.sim.sites import until
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -111,9 +112,9 @@ def test_a_run_number_begins_only_the_next_run_of_a_study(tmp_path, caplog):
     run.play(script)
 
 
-@pytest.mark.parametrize("is_next_run", [False, True])
+@pytest.mark.parametrize("is_next_run", [extended_case(False), True])
 def test_a_date_in_the_future_does_not_outlast_the_wrong_clock(tmp_path, is_next_run):
-    run = Run(tmp_path, members=2)
+    run = Run(tmp_path, SLOW_STEP_S, members=2)
     east, _ = sites = run.add_sites(2)
 
     async def script():

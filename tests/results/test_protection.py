@@ -54,6 +54,7 @@ def all_that_leaves(folder, rows, options):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("row", [0, 3])
 @pytest.mark.parametrize(
     ("options", "is_told"),

@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.core.results.seal import SINCE
 from tests.products.tables.made_up import patients
-from tests.results.runs import Run, run_of, until_ended, until_sealed
+from tests.results.runs import SLOW_STEP_S, Run, run_of, until_ended, until_sealed
 from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import until
 
@@ -55,7 +55,7 @@ def test_a_site_that_ends_alone_has_a_partial_result_which_ends_nobody_else(tmp_
 
 @pytest.mark.slow
 def test_a_new_spec_does_not_take_away_what_an_absent_site_has_signed(tmp_path):
-    run = Run(tmp_path, members=3, wait_minutes=0.2)
+    run = Run(tmp_path, SLOW_STEP_S, members=3, wait_minutes=0.2)
     east, north, west = run.add_sites()
 
     async def script():
@@ -78,7 +78,7 @@ def test_a_new_spec_does_not_take_away_what_an_absent_site_has_signed(tmp_path):
 def test_a_site_that_misses_the_end_ends_partially_and_gets_the_result_from_a_finished_one(
     tmp_path,
 ):
-    run = Run(tmp_path, members=3, wait_minutes=0.1)
+    run = Run(tmp_path, SLOW_STEP_S, members=3, wait_minutes=0.1)
     east, north, west = run.add_sites()
 
     async def script():
@@ -232,7 +232,7 @@ def test_finish_is_partial_if_a_site_has_left_before_the_first_seal(tmp_path):
 
 @pytest.mark.slow
 def test_a_study_that_was_given_up_has_no_part_in_the_next_through_its_host(tmp_path):
-    run = Run(tmp_path)
+    run = Run(tmp_path, SLOW_STEP_S)
     east, north = run.add_sites(2, behind_nat=True, members=2)
     host = run.add("host")
     following = run.site("next", 5, behind_nat=True, members=1)

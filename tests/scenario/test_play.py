@@ -17,6 +17,7 @@ from p2pfl.scenario.sim_engine.stage_sim import SimulatedStage, Simulation
 from p2pfl.scenario.spec import FAULTS, FaultEvent, FaultKind, Scenario
 from p2pfl.scenario.trace import Presence, Trace
 from p2pfl.sim.world import World
+from tests.tiers import extended_case
 
 SECONDS = 20
 Probe = Callable[[World], Any]
@@ -83,7 +84,7 @@ def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> Non
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("ready_s", "last_share", "seconds"),
-    [(10.5, 0.1, 20), (19.5, 0.1, 24), (41.5, 0.1, 52), (40.5, 1.0, 60)],
+    [(10.5, 0.1, 20), (19.5, 0.1, 24), extended_case(41.5, 0.1, 52), (40.5, 1.0, 60)],
 )
 def test_a_run_is_extended_so_that_a_slow_start_stays_out_of_the_final_figures(
     monkeypatch: pytest.MonkeyPatch, ready_s: float, last_share: float, seconds: float

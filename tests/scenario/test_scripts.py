@@ -16,6 +16,7 @@ from p2pfl.scenario.engine.injectors import INJECTORS, fault
 from p2pfl.scenario.load import dump, load, topology_rule, topology_rules
 from p2pfl.scenario.output.report import recording
 from p2pfl.scenario.spec import FAULTS, FaultKind
+from tests.tiers import extended_case
 
 PATH = nx.path_graph(4)
 LINE = {("n1", "n2"), ("n2", "n3"), ("n3", "n4")}
@@ -235,7 +236,7 @@ async def test_real_nodes_change_to_an_own_rule_beside_an_earlier_run(own_topolo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("engine", ["virtual", "processes"])
+@pytest.mark.parametrize("engine", ["virtual", extended_case("processes")])
 def test_a_run_by_epochs_follows_a_new_topology(engine, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("train.py").write_text(PROGRAM)

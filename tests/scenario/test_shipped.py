@@ -44,8 +44,17 @@ OTHERS = {
 }
 NEAR_QUARTER = [NUMPY, "gossip.codec=near", "gossip.part=0.25", "expect.final_accuracy=>=0.955"]
 SHIPPED = sorted(path.stem for path in Path("scenarios").glob("*.toml"))
-EXTENDED = {"churn-30", "churn-50", "hello-8", "demo", "adversary-sign-flip"}
-"""They take long, and other tests here have churn, a plain swarm and an attack too."""
+EXTENDED = {
+    "clean-20",
+    "blackout",
+    "stragglers",
+    "churn-30",
+    "churn-50",
+    "hello-8",
+    "demo",
+    "adversary-sign-flip",
+}
+"""They take long, and others here have churn, unequal speeds, a plain swarm and an attack too."""
 
 
 def in_tiers(names):

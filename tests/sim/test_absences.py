@@ -8,6 +8,7 @@ from p2pfl.core.events import Fault, Started
 from p2pfl.core.replication.documents import RETIRED
 from tests.products.tables.made_up import patients
 from tests.sim.sites import Sites, until
+from tests.tiers import extended_case
 
 THREE_CLASSES = ("ill", "severe", "well")
 
@@ -134,7 +135,7 @@ def test_a_site_that_is_still_there_overrules_a_twin_that_took_it_for_itself(sit
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("behind_nat", [False, True])
+@pytest.mark.parametrize("behind_nat", [extended_case(False), True])
 def test_a_copied_state_is_reported_and_the_spec_comes_to_rest(sites, behind_nat):
     third = sites.add("third", patients(100))
     original = sites.add("original", patients(100, 2), behind_nat=behind_nat)

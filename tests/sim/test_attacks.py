@@ -36,6 +36,7 @@ from p2pfl.sim.attacks import (
     wrong_shape,
 )
 from p2pfl.sim.byzantine import clip_norm
+from tests.tiers import extended_case
 
 RNG = np.random.default_rng(5)
 
@@ -247,7 +248,7 @@ def test_an_attack_that_is_over_is_recovered_from() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", ["float32", "int8"])
+@pytest.mark.parametrize("codec", [extended_case("float32"), "int8"])
 def test_the_node_behind_an_attacker_stays_sane(codec: str) -> None:
     """Replies are corrected for the forgery, so its model stays near the honest ones."""
     alone = {"strength": 3.0, "who": ["n3"]}  # a second attacker's forgeries would hit it too
@@ -289,7 +290,7 @@ def error(attack: str, **values: Any) -> float:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("attack", ["sign-flip", "gaussian", "replay", "old-age"])
+@pytest.mark.parametrize("attack", ["sign-flip", extended_case("gaussian"), "replay", "old-age"])
 def test_attacks_succeed_under_the_crash_fault_model(attack: str) -> None:
     adversary = {"strength": 20.0} if attack == "gaussian" else {}
     assert error(attack, adversary=adversary) > SILENT + 0.5

@@ -26,6 +26,8 @@ pytestmark = pytest.mark.slow
 SEEDS = 2
 """`make test-extended` goes on from here."""
 REPLAYED = 12
+REPEATED = {66, 636, 1871}
+"""These regression seeds found the same fault as the one before them."""
 REGRESSIONS = Path(__file__).with_name("regressions.txt")
 
 
@@ -66,7 +68,11 @@ def test_invariants_hold_under_random_faults(seed: int) -> None:
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, marks=pytest.mark.xfail(strict=True)) if is_open else seed
+        pytest.param(
+            seed,
+            marks=[pytest.mark.xfail(strict=True)] * is_open
+            + [pytest.mark.extended] * (seed in REPEATED),
+        )
         for seed, is_open in _regressions().items()
     ],
 )
@@ -87,7 +93,7 @@ def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> No
 @pytest.mark.parametrize(
     "seed",  # in 10 and 20, histories part; in 2134, a member restarts alone as others come
     [
-        n if n in (2, 10, 20, 2134) else pytest.param(n, marks=pytest.mark.extended)
+        n if n in (10, 2134) else pytest.param(n, marks=pytest.mark.extended)
         for n in (*range(2, 32), 2134)
     ],
 )

@@ -26,6 +26,7 @@ from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
 from tests.core.world import run_all
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -94,6 +95,7 @@ def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
     check_that_the_mean_stays(200)
 
 
+@pytest.mark.extended
 def test_4_twin_without_outcome_queries_the_mean_moves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -134,7 +136,7 @@ def crossing(max_in_flight: int) -> Trace:
     return simulate(scenario.model_copy(update={"node": node}))
 
 
-@pytest.mark.parametrize("max_in_flight", [2, 16])
+@pytest.mark.parametrize("max_in_flight", [extended_case(2), 16])
 def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
     trace = crossing(max_in_flight)
     assert trace.distance.max() <= 1.001 * trace.distance[0]
@@ -142,6 +144,7 @@ def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
     assert trace.drift[-1] < 1e-5
 
 
+@pytest.mark.extended
 def test_5_twin_sixteen_in_flight_diverge_without_the_mixing_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -229,6 +232,7 @@ def test_8_open_exchanges_stay_few_under_loss_and_churn() -> None:
     assert trace.pending.max() < 30
 
 
+@pytest.mark.extended
 def test_8_twin_without_outcome_queries_open_exchanges_accumulate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -16,6 +16,7 @@ from p2pfl.updates.rules.network.gossip import Gossip
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import Loops
+from tests.tiers import extended_case
 
 
 def keyed(names, *, has_host=False, **given):
@@ -117,7 +118,7 @@ def after_steps(script, steps, action):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("has_host", [False, True])
+@pytest.mark.parametrize("has_host", [extended_case(False), True])
 def test_a_member_that_is_revoked_at_one_node_adds_nothing_further(has_host):
     loops, (a, b, c) = keyed("abc", has_host=has_host, options={"wait_minutes": 0.1})
     loops.world.loop.call_at(15, loops.world.kill, loops.host("c"))  # it would wait for minutes

@@ -9,6 +9,7 @@ import pytest
 
 from tests.loop.programs import Loops, join, meet
 from tests.sim.sites import until
+from tests.tiers import extended_case
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -166,7 +167,7 @@ def test_a_script_can_recalibrate_at_a_barrier_without_moving_the_frozen_statist
     assert [*a.met, a.frozen[-1]] == pytest.approx([5] * 5, abs=0.1)
 
 
-@pytest.mark.parametrize("restarted", ["b", "ab", ""])
+@pytest.mark.parametrize("restarted", [extended_case("b"), "ab", ""])
 def test_restarted_and_late_members_go_on_with_the_frozen_statistics(restarted):
     loops, levels = Loops(), {"a": 0, "b": 10, "c": 30}
     first, later = (

@@ -11,6 +11,7 @@ from p2pfl.updates.rules.plan.remedies import Remedies
 from tests.loop.epochs import add_host
 from tests.loop.programs import Loops, join
 from tests.sim.sites import until
+from tests.tiers import extended_case
 
 torch = pytest.importorskip("torch")
 
@@ -105,7 +106,7 @@ def test_a_checkpoint_keeps_that_refusal_and_no_request_that_was_refused():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_restart", [False, True])
+@pytest.mark.parametrize("is_restart", [extended_case(False), True])
 def test_a_late_or_restarted_member_is_corrected_through_a_relay(is_restart):
     loops, a, b = Loops(), Site("a", 0, epochs=4, wait_for=1), Site("b", 8, epochs=4)
     loops.host("a", 0.1), loops.host("b", 0.1)

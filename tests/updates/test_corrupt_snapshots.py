@@ -8,10 +8,13 @@ import pytest
 from p2pfl.updates.rules.model.replica import Replica
 from tests.loop.epochs import Script, play
 from tests.loop.programs import Loops
+from tests.tiers import extended_case
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("value", "flaw"), [(np.nan, "is not finite"), (1e6, "times as large")])
+@pytest.mark.parametrize(
+    ("value", "flaw"), [(np.nan, "is not finite"), extended_case(1e6, "times as large")]
+)
 def test_a_corrupt_snapshot_is_refused_and_its_giver_is_named(monkeypatch, caplog, value, flaw):
     loops, freezing = Loops(), Replica.freezing
     a, b = (Script(name, 50, wait_for=2, options={"wait_minutes": 0.1}) for name in "ab")

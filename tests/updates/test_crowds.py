@@ -82,7 +82,7 @@ class Line:
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=() if n in (0, 6) else extended) for n in range(12)]
+    "seed", [pytest.param(n, marks=() if n == 6 else extended) for n in range(12)]
 )
 def test_the_bytes_under_way_fit_the_line_none_go_twice_and_nobody_seems_gone(seed, monkeypatch):
     rng, line = np.random.default_rng(seed), Line(monkeypatch)

@@ -8,6 +8,7 @@ from p2pfl.testing import Swarm
 from p2pfl.updates.rules.network.link import IDLE_S
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 STEPS = 60
@@ -29,7 +30,7 @@ def run(nodes, seed=0, **network):
     return swarm
 
 
-@pytest.mark.parametrize("latency_s", [0.002, 0.01])
+@pytest.mark.parametrize("latency_s", [extended_case(0.002), 0.01])
 def test_the_wait_for_a_call_is_not_blamed_on_the_line(latency_s):
     swarm = run(2, latency_s=latency_s)
     assert swarm.sent_bytes["n1"] == pytest.approx(swarm.sent_bytes["n2"], rel=0.3)
@@ -41,7 +42,7 @@ def test_a_thin_line_still_shrinks_the_updates_of_both():
     assert {end["limited_by"] for end in swarm.results.values()} == {"line"}
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", [0, extended_case(1)])
 def test_a_member_that_relays_begins_and_ends_with_the_others(seed):
     swarm = run(3, seed, latency_s=0.01)
     steps = [member["steps"] for member in swarm.results["n1"]["steps"]]

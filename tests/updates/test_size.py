@@ -17,12 +17,16 @@ from p2pfl.testing import Swarm
 from tests.loop.digits import Digits
 from tests.loop.epochs import have_one_result, play
 from tests.loop.programs import Loops, join
+from tests.tiers import extended_case
 from tests.updates.test_sharing import Walker
 
 
-def arrived(bytes_per_s):
+def arrived(bytes_per_s, width):
     """The share that is in the result, of a movement just before the end."""
-    loops, moved = Loops(), np.random.default_rng(0).standard_normal((512, 512), np.float32) / 100
+    loops, moved = (
+        Loops(),
+        np.random.default_rng(0).standard_normal((width, width), np.float32) / 100,
+    )
     for name in "ab":
         loops.host(name, 0.2).up_bytes_per_s = bytes_per_s
 
@@ -42,9 +46,12 @@ def arrived(bytes_per_s):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("bytes_per_s", "is_told"), [(12_000, True), (None, False)])
-def test_a_run_says_if_much_stays_unsent(bytes_per_s, is_told, caplog):
-    assert (arrived(bytes_per_s) < 0.5) == is_told
+@pytest.mark.parametrize(
+    ("bytes_per_s", "width", "is_told"),
+    [(12_000, 512, True), (None, 128, False), extended_case(None, 512, False)],
+)
+def test_a_run_says_if_much_stays_unsent(bytes_per_s, width, is_told, caplog):
+    assert (arrived(bytes_per_s, width) < 0.5) == is_told
     assert ("still unsent" in caplog.text) == ("a faster line" in caplog.text) == is_told
 
 
@@ -100,7 +107,7 @@ def test_a_restart_from_an_old_checkpoint_fetches_updates_and_not_the_model(capl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("away_s", [26, 33])
+@pytest.mark.parametrize("away_s", [extended_case(26), 33])
 def test_a_member_that_returns_untrained_at_the_end_gets_each_update_once(away_s):
     def train(rank, world_size):
         first = np.random.default_rng(0).standard_normal((1024, 1024), np.float32) / 30
@@ -124,7 +131,7 @@ def test_a_member_that_returns_untrained_at_the_end_gets_each_update_once(away_s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("latency_s", [0.002, 0.03])
+@pytest.mark.parametrize("latency_s", [extended_case(0.002), 0.03])
 def test_a_member_that_returns_takes_no_step_on_half_of_what_it_has_missed(latency_s):
     loops, held = Loops(0, Conditions(latency_s=latency_s)), []
     loops.host("a", 0.3), loops.host("b", 0.3)

@@ -12,6 +12,7 @@ from tests.loop.digits import SIZE, Digits, loss_of
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops
 from tests.sim.troubles import lose_large_messages
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
@@ -52,7 +53,7 @@ def test_a_stretch_that_a_power_cut_makes_members_repeat_is_not_added_twice():
     assert held == [pytest.approx((19 + 2) / 0.4, abs=5)]
 
 
-@pytest.mark.parametrize(("away_s", "has_host"), [(1, False), (25, False), (25, True)])
+@pytest.mark.parametrize(("away_s", "has_host"), [(1, False), (25, False), extended_case(25, True)])
 def test_a_member_that_has_lost_its_state_takes_its_old_place(away_s, has_host):
     loops, *_, lost = world_of("abc", 0.7, signs=True)
     if has_host:
@@ -70,6 +71,7 @@ def test_a_member_that_has_lost_its_state_takes_its_old_place(away_s, has_host):
     assert [one["name"] for one in a.end["steps"]] == ["a", "b", "c"]
 
 
+@pytest.mark.each_choice
 @pytest.mark.parametrize("starts_since", [1, 2])
 @pytest.mark.parametrize("follows_advice", [True, False])
 def test_a_member_with_a_restored_backup_is_told_and_ends_nothing(
@@ -96,7 +98,7 @@ def test_a_member_with_a_restored_backup_is_told_and_ends_nothing(
     assert "run 1 begins" not in caplog.text
 
 
-@pytest.mark.parametrize("signs", [False, True])
+@pytest.mark.parametrize("signs", [extended_case(False), True])
 def test_a_member_that_finds_its_lost_state_again_counts_once(signs):
     loops, _, host = world_of("ab", signs=signs)
     a, b = (Script(name, wait_for=2, options={"checkpoint_every_s": 1.0}) for name in "ab")
@@ -164,7 +166,9 @@ def test_the_notes_of_a_meeting_in_a_short_split_cost_no_whole_model(caplog):
     assert "took the common model" not in caplog.text
 
 
-@pytest.mark.parametrize(("names", "full"), [("a", "a"), ("ab", "a"), ("ab", "b"), ("ab", "ab")])
+@pytest.mark.parametrize(
+    ("names", "full"), [("a", "a"), ("ab", "a"), ("ab", "b"), extended_case("ab", "ab")]
+)
 def test_a_script_gets_the_result_although_its_disk_is_full(names, full, capsys):
     loops, *_ = world_of(names)
     for name in full:
@@ -177,7 +181,9 @@ def test_a_script_gets_the_result_although_its_disk_is_full(names, full, capsys)
     assert "is not stored, since this site's disk is full" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("lives_s", "loses_state"), [(0, False), (3, False), (3, True)])
+@pytest.mark.parametrize(
+    ("lives_s", "loses_state"), [(0, False), extended_case(3, False), (3, True)]
+)
 def test_a_large_member_that_crashes_at_every_start_is_given_up(lives_s, loses_state):
     loops, host, _ = world_of("ab")
     large = Digits("a", 2, options={"checkpoint_every_s": 1.0})

@@ -176,6 +176,7 @@ def test_exchanges_apply_exactly_once_when_flows_abort_between_chunks(seed, code
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("codec", [*CODECS, "near"])
 @pytest.mark.parametrize("seed", range(3))
 def test_the_weighted_sum_is_kept_through_faults_parts_and_restarts(seed, codec):

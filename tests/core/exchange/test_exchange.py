@@ -44,6 +44,7 @@ from tests.core.world import (
     sum64,
     ulp,
 )
+from tests.tiers import extended_case
 
 LARGE = 2 * CHUNK + 257
 
@@ -74,14 +75,15 @@ def exchanged(i: GossipState, j: GossipState, codec: str) -> float:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("pairs", [1000, extended_case(10_000)])
 @pytest.mark.parametrize("codec", CODECS)
-def test_ten_thousand_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(codec):
+def test_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(codec, pairs):
     """Both ends add the same float32 numbers, so only the two roundings of x + f and x - f, half a
     unit in the last place each, can differ from exactness."""
     rng = np.random.default_rng(11)
     i, j = gossip_state(np.zeros(1)), gossip_state(np.zeros(1))
     i.distances.norm = j.distances.norm = np.inf  # no scale counts as corrupt here
-    for pair in range(10_000 // len(CODECS) + 1):
+    for pair in range(pairs // len(CODECS) + 1):
         size, scale = int(rng.integers(1, 40)), 10.0 ** rng.integers(-6, 6)
         i.mean.weights = j.mean.weights = None  # of another size
         i.x, j.x = (rng.normal(scale=scale, size=size).astype(np.float32) for _ in "ij")

@@ -21,6 +21,7 @@ from p2pfl.learning.task import build_learner
 from tests.learning.pytorch.test_learner import X, Y, backbone, delta, normalised, task
 from tests.learning.test_learner import OPTIMIZERS, perceptron
 from tests.test_models import tiny_gpt
+from tests.tiers import extended_case
 
 
 class Weakened(Mechanism):
@@ -98,7 +99,7 @@ def test_no_record_moves_a_step_by_more_than_the_clip_or_makes_it_fail(model, si
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("share", [1, 0.5, 0])
+@pytest.mark.parametrize("share", [1, 0.5, extended_case(0)])
 def test_audit_a_neighbour_who_knows_all_other_records_is_as_good_as_the_closed_form(share):
     """It holds the weights still and sums 2 steps; with less noise it would do better."""
     x, y = np.array([[0.0], [1e3]]), np.array([0, 1])

@@ -17,6 +17,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.simulated.quadratic import Quadratic
 from tests.node.sites import HOST, SECOND_HOST, start_host, start_site
 from tests.node.swarm import NAMES, virtual
+from tests.tiers import extended_case
 
 
 def learner(target=1.0, **attributes):
@@ -65,7 +66,7 @@ async def test_evaluation_and_reload_failures_are_reported_once_and_stop_nothing
     assert node.trainer.cycles > 20
 
 
-@pytest.mark.parametrize(("rule", "mean"), [("equal", 1 / 2), ("linear", 1 / 11)])
+@pytest.mark.parametrize(("rule", "mean"), [extended_case("equal", 1 / 2), ("linear", 1 / 11)])
 @pytest.mark.slow
 @virtual
 async def test_a_node_with_little_data_pulls_less_while_the_other_is_there(swarm, rule, mean):

@@ -12,6 +12,7 @@ from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.results.answers import Answers, Draft
 from p2pfl.results.rules.statement import shifted
 from tests.products.tables.made_up import learner, patients, site, trained
+from tests.tiers import extended_case
 
 
 def mean_prediction(learners, weights):
@@ -107,7 +108,11 @@ def best_factor(new, weights):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [{}, {"rare": True}, {"classes": 4, "rare": True}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [extended_case({}), extended_case({"rare": True}), {"classes": 4, "rare": True}],
+    ids=str,
+)
 def test_a_timid_model_is_calibrated_for_new_rows(options):
     learners, weights, new = timid_swarm(**options)
     assert best_factor(new, weights) > 1.4

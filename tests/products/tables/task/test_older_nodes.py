@@ -53,6 +53,7 @@ def agree_on(sites, version):
 
 
 @pytest.mark.slow
+@pytest.mark.each_choice
 @pytest.mark.parametrize("is_first", [True, False])
 @pytest.mark.parametrize("rows", [patients(60, 2), None], ids=["site", "host"])
 def test_a_swarm_keeps_to_version_1_until_its_older_node_is_upgraded(
