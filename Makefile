@@ -31,7 +31,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
 .PHONY: install demo test test-slow test-lowest test-newest test-extended check format fuzz bench docs dist clean
-.PHONY: test-both test-part test-windows test-extended-pinned check-lint check-security check-types check-types-windows
+.PHONY: test-part test-windows test-extended-pinned check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
@@ -97,15 +97,9 @@ else
 		$(PYTEST) -m 'not extended' $(filter-out $(BESIDE_ACCELERATOR),$(ARGS)) && exit $$first
 endif
 
-# tests with real processes come last, when the cores are free
-INTEGRATION_LAST = $(PYTEST) -m '$(1)' --ignore=tests/integration; first=$$?; \
-	$(PYTEST) -m '$(1)' tests/integration && exit $$first
-
-test-slow: install  ## the slower tier
-	$(call INTEGRATION_LAST,slow and not extended)
-
-test-both: install  ## both tiers, which then import and collect only once
-	$(call INTEGRATION_LAST,not extended)
+test-slow: install  ## the slower tier; tests with real processes come last, when the cores are free
+	$(PYTEST) -m 'slow and not extended' --ignore=tests/integration; first=$$?; \
+		$(PYTEST) -m 'slow and not extended' tests/integration && exit $$first
 
 # Both tiers in parts that have each test once; one line, since .ci/run reads it with sed
 PARTS := quick products loop epochs node sim commands integration rest
