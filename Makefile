@@ -97,7 +97,7 @@ else
 		$(PYTEST) -m 'not extended' $(filter-out $(BESIDE_ACCELERATOR),$(ARGS)) && exit $$first
 endif
 
-test-slow: install  ## the slower tier, in over half an hour; tests with real processes come last, when the cores are free
+test-slow: install  ## the slower tier; tests with real processes come last, when the cores are free
 	$(PYTEST) -m 'slow and not extended' --ignore=tests/integration; first=$$?; \
 		$(PYTEST) -m 'slow and not extended' tests/integration && exit $$first
 
