@@ -45,11 +45,8 @@ def test_each_file_is_in_one_part_even_in_a_new_folder(tier):
     assert sorted(selected) == sorted(files)
 
 
-@pytest.mark.parametrize(
-    ("target", "marks"), [("test-both", "not extended"), ("test-slow", "slow and not extended")]
-)
-def test_the_tests_with_real_processes_come_last(target, marks):
-    found = [words[-2:] for words in calls(target)]
+def test_the_tests_with_real_processes_come_last():
+    found, marks = [words[-2:] for words in calls("test-slow")], "slow and not extended"
     assert found == [[marks, "--ignore=tests/integration"], [marks, "tests/integration"]]
 
 
@@ -71,7 +68,7 @@ def test_the_workflow_runs_every_part():
 @pytest.mark.parametrize(
     ("words", "code", "targets"),
     [
-        ([], 1, ["check", "install", "test-both SLOWEST=25"]),
+        ([], 1, ["check", "install", "test SLOWEST=25", "test-slow SLOWEST=25"]),
         (["check"], 0, ["check", "install"]),
         (["loop"], 1, ["install", "test-part PART=loop SLOWEST=25"]),
         (["loo"], 2, []),
