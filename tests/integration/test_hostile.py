@@ -301,10 +301,9 @@ async def test_connections_that_are_silent_or_drip_are_closed_and_counted(nodes:
         # as one address may send in a burst
         crowds = (
             [drip(post(sent)) for _ in range(5)],
-            (
-                *(stranger.send_raw(post(sent[:40], length=len(sent))) for _ in range(5)),
-                *(stranger.send_raw(post(sent[:40], length=2**40)) for _ in range(5)),
-            ),
+            # in fives, since a busy node keeps only 8 connections that it has not read yet
+            [stranger.send_raw(post(sent[:40], length=len(sent))) for _ in range(5)],
+            [stranger.send_raw(post(sent[:40], length=2**40)) for _ in range(5)],
             (
                 *(stranger.send_raw(b"") for _ in range(100)),
                 *(stranger.send_raw(b"POST /v1/exchange HTT") for _ in range(20)),
