@@ -63,6 +63,6 @@ def _of_labels(values: Tensor, result: Result) -> Tensor:
 def with_odds(result: Result, odds: Tensor) -> Result:
     """Give a cross entropy the gradient of the teacher's targets; it keeps its value."""
     outputs, has_label = result.outputs.float(), result.targets >= 0
-    of_label = _of_labels(outputs, result)
-    more = ((odds * (of_label - outputs)).sum(1) * has_label).sum() / has_label.sum()
+    gaps = (_of_labels(outputs, result) - outputs).nan_to_num(0, 0, 0)  # a masked class has -inf
+    more = ((odds * gaps).sum(1) * has_label).sum() / has_label.sum()
     return result._replace(loss=result.loss + (more - more.detach()))
