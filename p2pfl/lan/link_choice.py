@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
@@ -72,10 +73,12 @@ class LinkChoice:
 
     Attributes:
         interfaces: lists those of this device as they are now.
+        timer: times the probes; on Windows, the node's clock may tick only every 16 ms.
     """
 
     node: Node
     interfaces: Callable[[], Sequence[Interface]]
+    timer: Callable[[], float] = time.perf_counter
     _links: dict[str, _Links] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -217,13 +220,13 @@ class LinkChoice:
 
     async def _round_trip_s(self, address: str, probe: Packet) -> float:
         """Time a probe. It bypasses `Rpc.send`, since a silent spare link is nobody's fault."""
-        node, began = self.node, self.node.clock()
+        node, began = self.node, self.timer()
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 reply = await node.transport.request(address, probe, reject_payload, None)
         except (PeerError, TimeoutError):
             return math.inf
-        seconds = node.clock() - began
+        seconds = self.timer() - began
         if not isinstance(reply.body, Ack) or reply.sender != probe.recipient:
             return math.inf
         node.rpc.on_message(reply, ())

@@ -51,7 +51,7 @@ async def pair(swarm, limits=None, **of_peer):
     seen = ManualDiscovery(PeerAnnouncement((WIFI, CABLE), "000000b2"))
     node = swarm.start_averaging("a1", MODELS[0], discovery=seen, around=TwoLinks, **slow)
     swarm.start_averaging("b2", MODELS[1], discovery=ManualDiscovery(), **slow, **of_peer)
-    async with background(links=LinkChoice(node, lambda: (WLAN, ETH)).run()):
+    async with background(links=LinkChoice(node, lambda: (WLAN, ETH), node.clock).run()):
         yield node.transport
 
 
