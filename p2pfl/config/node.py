@@ -244,6 +244,15 @@ class NodeConfig(Frozen):
         return self.train.share_moments and self._allows("share_moments")
 
     @property
+    def may_keep_classes(self) -> bool:
+        """Whether training may distil the classes of absent members.
+
+        `momentum = 0` asks for plain steps. A private step must not depend on other records, nor a
+        robust one on what peers claim.
+        """
+        return self.train.momentum > 0 and not (self.is_private or self._is_guarded)
+
+    @property
     def tells_samples(self) -> bool:
         """Whether peers learn the number of samples, by which members are weighted."""
         return self.train.weighting != "equal" and not self._is_guarded

@@ -106,8 +106,8 @@ def teacher_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) ->
 
     That is the teacher and two later means, unless they live in files, and torch's own copy.
     """
-    may_teach = not config.is_private and config.fault_model != "byzantine"
-    if learner.class_rows is None or learner.plan or config.kept_models_bytes == 0 or not may_teach:
+    may_teach = config.may_keep_classes and config.kept_models_bytes != 0
+    if learner.class_rows is None or learner.plan or not may_teach:
         return 0
     return 4 * learner.layout.size * ((0 if has_files else 3) + (learner.training_bytes > 0))
 

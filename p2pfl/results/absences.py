@@ -70,8 +70,7 @@ class Absences:
         self._node, self._shared = node, shared
         config, now = node.config, node.clock()
         self._tells = config.tells_of_absences and config.tells_samples
-        # a private step must not depend on other records, nor a robust one on what peers claim
-        self._may_teach = node.keeps_models and not config.is_private and node.state.robust is None
+        self._may_teach = node.keeps_models and config.may_keep_classes
         self._members = {one.node: _Member(one.name, now - one.away_s) for one in saved.members}
         fitting = (one for one in saved.members if one.layout == node.layout.digest)
         self._stated = {one.node: bytes.fromhex(one.stated) for one in fitting}

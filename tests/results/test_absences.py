@@ -211,6 +211,7 @@ def test_without_a_cure_the_status_and_an_event_name_the_member_once_new_data_ar
         ({"train": {"weighting": "equal"}}, {"time"}, [2]),
         ({"study": "0" * 32}, set(), [2]),
         ({"fault_model": "byzantine"}, set(), []),
+        ({"train": {"momentum": 0}}, {"time"}, []),
     ],
 )
 def test_classes_travel_only_where_statistics_may(monkeypatch, keys, told, classes):
