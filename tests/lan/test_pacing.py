@@ -27,7 +27,7 @@ QUICK = {
 
 
 @pytest.mark.slow
-async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
+async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole(monkeypatch) -> None:
     rng = np.random.default_rng(1)
     given = [rng.standard_normal(SIZE).astype(np.float32) for _ in range(2)]
     nodes, journals = [], [Memory(awaits_bugs=True) for _ in given]
@@ -50,7 +50,7 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole() -> None:
         assert _moved(bounded) <= 1.1 * RATE * (time.monotonic() - began)
         assert any("MB/s" in sentence for sentence in bounded.throttle.throttled)
         for node in nodes:
-            node.state._config = node.config.gossip.model_copy(update={"max_in_flight": 0})
+            monkeypatch.setattr(node.state, "can_initiate", lambda: False)
         await come_true(lambda: not any(len(n.state.open_exchanges) for n in nodes))
         mass = sum(node.state.x.astype(np.float64) for node in nodes)
         assert np.abs(mass - np.sum(given, axis=0, dtype=np.float64)).max() < 1e-5
