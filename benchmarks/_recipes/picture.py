@@ -19,7 +19,7 @@ _NAMES = {
     "ddp": "DDP",
     "ddp-free": "DDP, unlimited link",
     "ddp-by-speed": "DDP, batches split by speed",
-    "ddp-by-speed-free": "DDP, unlimited link, batches split by speed",
+    "ddp-by-speed-free": "DDP, unlimited link, split by speed",
     "powersgd": "DDP with PowerSGD",
 }
 
