@@ -11,7 +11,9 @@ less the other's, with its standard error over the seeds; a star marks more than
 five seeds, chance alone gives one row in nine a star, so confirm a surprise on other seeds.
 
     accuracy        percent; a script's at its end, else the mean of the last part of the run
-    early accuracy  the mean of the run's first half, which shows the speed of learning
+    early accuracy  the mean of the run's first half, or of a long one's first fifth
+    fall            how far the last tenth of a long run lies below its best tenth
+    norm            of the served weights at the end
     loss            of the transformer, on held-out text
     seconds         to a script's end, or to the race's target; inf if a seed misses that
     MB              sent by all, in the whole run or up to that target

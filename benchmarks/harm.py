@@ -2,6 +2,7 @@
 
     python benchmarks/harm.py                       60 scripts, in runs by epochs
     python benchmarks/harm.py --mode gossip         the same, against plain gossip
+    python benchmarks/harm.py --mode long           task files that gossip for 600 cycles
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
     python benchmarks/harm.py --commit main
 
@@ -10,6 +11,9 @@ the devices and their link. It is dropped if pooled training scores under 60. Ot
 virtual time, with the defaults and with the remedies off. A score is an accuracy in percent, or
 100 times R². The worst of many single runs is mostly chance, so losses are repeated on further
 seeds, and only those count as confirmed.
+
+No task file is dropped. Its served models are scored over the last fifth of the run, and "early"
+over the first; a loss in either is repeated. A "norm" is that of the weights at the end.
 
 Finished runs are kept, and used again while the code is the same. The images are Debian's
 dataset-fashion-mnist.
@@ -21,12 +25,14 @@ import argparse
 import itertools
 import logging
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 from _harm.draws import draw
+from _harm.gossip_draws import draw_gossip
+from _harm.gossip_runs import gossip
 from _harm.scripts import scripts_of
 from _shared.commit import ROOT, Checkout, checked_out
 from _shared.report import finish, progress, table
@@ -38,7 +44,11 @@ from p2pfl.errors import ProgramError
 REMEDIES_OFF = {
     "epochs": ["train.common_steps=false", "train.freeze_batchnorm=false"],
     "gossip": ["train.momentum=0"],  # which turns the other stages of the update rule off too
+    "long": ["train.momentum=0", "train.drift_correction=false"],
 }
+TASK_FILES = {"long": draw_gossip}
+"""The modes that draw task files instead of scripts."""
+GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 LEARNT = 60
 
 
@@ -47,6 +57,8 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     logging.getLogger("p2pfl").setLevel(logging.ERROR)
     torch.set_flush_denormal(True)
     script, seed = draw(number), 1000 * number + repeat
+    if mode == "long":
+        return gossip(draw_gossip(number), seed, keys)
     if mode == "pooled":
         return runners.pooled(script, seed, scripts_of)
     try:
@@ -62,44 +74,65 @@ class Search:
 
     def __init__(self, checkout: Checkout, options: argparse.Namespace) -> None:
         self._checkout, self._results, self._options = checkout, Results(options.results), options
-        folders = (ROOT / "benchmarks" / name for name in ("_harm", "_skew"))
+        folders = (ROOT / "benchmarks" / name for name in ("_board", "_harm", "_race", "_skew"))
         self._scripts = digest(file for folder in folders for file in folder.glob("*.py"))
         self._package = digest(checkout.folder.rglob("*.py"))
 
-    def score(self, number: int, repeat: int, mode: str, keys: Sequence[str] = ()) -> float:
+    def run(self, number: int, repeat: int, mode: str, keys: Sequence[str] = ()) -> Figures:
         call = number, repeat, mode, keys
         run = {"call": call, "code": self._scripts + self._package * (mode != "pooled")}
         if (found := self._results.find(run)) is None:
             found = self._checkout.call(measure, *call)
             self._results.add(run, found)
-        return found["accuracy"]
+        return found
 
-    def pair(self, number: int, repeat: int) -> tuple[float, float]:
-        """Return the scores with the defaults, and with the remedies off."""
+    def pair(self, number: int, repeat: int) -> tuple[Figures, Figures]:
+        """Return the figures with the defaults, and with the remedies off."""
         mode, keys = self._options.mode, self._options.set
         off = [*keys, *REMEDIES_OFF[mode]]
-        return self.score(number, repeat, mode, keys), self.score(number, repeat, mode, off)
+        return self.run(number, repeat, mode, keys), self.run(number, repeat, mode, off)
+
+    def describe(self, number: int) -> str:
+        return str(TASK_FILES.get(self._options.mode, draw)(number))
+
+    def _drawn(self) -> Iterator[dict[str, Any]]:
+        """Yield the first cells of a row for each script that is not dropped."""
+        for number in itertools.count(self._options.first):
+            if self._options.mode in TASK_FILES:
+                yield {"script": number}
+            elif (pooled := self.run(number, 0, "pooled")["accuracy"]) >= LEARNT:
+                yield {"script": number, "pooled": pooled}
 
     def first_look(self) -> list[dict[str, Any]]:
-        rows = []
-        numbers = itertools.count(self._options.first)
-        learnt = (one for one in numbers if self.score(one, 0, "pooled") >= LEARNT)
-        for number in itertools.islice(learnt, self._options.count):
-            progress(f"{len(rows) + 1} of {self._options.count}, script {number}: {draw(number)}")
+        rows, count = [], self._options.count
+        for row in itertools.islice(self._drawn(), count):
+            number = row["script"]
+            progress(f"{len(rows) + 1} of {count}, script {number}: {self.describe(number)}")
             on, off = self.pair(number, 0)
-            scores = {"pooled": self.score(number, 0, "pooled"), "off": off, "defaults": on}
-            rows.append({"script": number, **scores, "gain": on - off})
+            row.update(off=off["accuracy"], defaults=on["accuracy"])
+            row.update({name: on[one] - off[one] for name, one in GAINS.items() if one in on})
+            if "norm" in on:
+                row.update({"norm, off": off["norm"], "norm": on["norm"]})
+            rows.append(row)
         return sorted(rows, key=lambda row: row["gain"])
 
     def confirm(self, number: int) -> dict[str, Any]:
         progress(f"script {number} on further seeds")
-        pairs = (self.pair(number, 1 + repeat) for repeat in range(self._options.repeats))
-        return {"script": number, **_gain(pairs)}
+        pairs = [self.pair(number, 1 + repeat) for repeat in range(self._options.repeats)]
+        return {"script": number, **_gains(pairs)}
 
 
-def _gain(pairs: Iterable[tuple[float, float]]) -> dict[str, Any]:
-    gain, error = difference(*zip(*pairs, strict=True))
-    return {"gain": gain, "standard error": error}
+def _gains(pairs: Sequence[tuple[Figures, Figures]]) -> dict[str, Any]:
+    found = {}
+    for name, figure in GAINS.items():
+        if figure in pairs[0][0]:
+            on, off = ([run[figure] for run in side] for side in zip(*pairs, strict=True))
+            found[name], found[name.replace("gain", "standard error")] = difference(on, off)
+    return found
+
+
+def _loss(row: dict[str, Any]) -> float:
+    return max(-row[name] for name in GAINS if name in row)
 
 
 def _command(number: int, options: argparse.Namespace) -> str:
@@ -134,14 +167,14 @@ def main() -> None:
     with checked_out(options.commit) as checkout:
         search = Search(checkout, options)
         rows = search.first_look()
-        mean = {"scripts": len(rows), **_gain((row["defaults"], row["off"]) for row in rows)}
+        mean = {"scripts": len(rows), **_gains([search.pair(row["script"], 0) for row in rows])}
         print(table(rows), table([mean]), sep="\n\n", end="\n\n", flush=True)
-        losses = (row["script"] for row in rows if -row["gain"] > options.repeat_above)
+        losses = (row["script"] for row in rows if _loss(row) > options.repeat_above)
         repeated = sorted(map(search.confirm, losses), key=lambda row: row["gain"])
     if repeated:
         print(f"on {options.repeats} further seeds", table(repeated), "", sep="\n")
     for number in (row["script"] for row in repeated):
-        print(f"{draw(number)}\n    {_command(number, options)}")
+        print(f"{search.describe(number)}\n    {_command(number, options)}")
     figures = {"scripts": rows, "mean": mean, "repeated": repeated}
     finish(figures, as_json=options.json, packages=["numpy", "torch"])
 

@@ -190,3 +190,14 @@ def test_the_search_for_harm_confirms_a_loss_only_on_further_seeds(command, load
     found = command("harm --first 0 --count 3")
     assert [row["script"] for row in found["scripts"]] == [0, 2, 3]
     assert [(row["script"], row["gain"]) for row in found["repeated"]] == [(2, -5), (0, 0)]
+
+
+def test_the_search_for_harm_repeats_a_long_run_that_loses_only_early(command, load, monkeypatch):
+    def measure(_checkout, _function, number, _repeat, _mode, keys):
+        loss = 0 if keys else 5 * number
+        return {"accuracy": 80, "early accuracy": 70 - loss, "norm": 10 + loss}
+
+    monkeypatch.setattr(load("_shared.commit").Checkout, "call", measure)
+    found = command("harm --mode long --first 0 --count 2")
+    assert [row["norm"] for row in found["scripts"]] == [10, 15]
+    assert [(row["script"], row["early gain"]) for row in found["repeated"]] == [(1, -5)]

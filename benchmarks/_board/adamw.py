@@ -16,7 +16,6 @@ BETA1 = 0.9
 BETA2 = 0.999
 EPSILON = 1e-8
 WEIGHT_DECAY = 0.01
-BATCH_SIZE = 16
 _TINY = np.float32(1e-25)
 """Keeps the moments of dead units out of the slow range of denormal numbers."""
 
@@ -25,6 +24,7 @@ class AdamW(Learner):
     """Trains a perceptron, and shares its second moments as any learner can."""
 
     rate: float
+    batch_size = 16
 
     def __init__(self, model: MLP, train: Any, test: Any, swarm_seed: int, seed: int) -> None:
         self.layout = model.layout
@@ -33,7 +33,7 @@ class AdamW(Learner):
         self._train = train
         self._test = test
         self._swarm_seed = swarm_seed
-        self._batches = Batches(len(train[1]), BATCH_SIZE, np.random.default_rng(seed))
+        self._batches = Batches(len(train[1]), self.batch_size, np.random.default_rng(seed))
         self._first = np.zeros(self.layout.size, np.float32)
         self._second = np.zeros(self.layout.size, np.float32)
         self._steps = 0

@@ -14,6 +14,8 @@ from typing import Any
 import _race.swarm
 import _skew.cases
 import numpy as np
+from _harm.gossip_draws import GossipDraw
+from _harm.gossip_runs import gossip
 from _race.course import DEBIAN_DATA, FLEETS, Course, Sample, figures
 from _shared.results import Figures, join_options
 
@@ -166,6 +168,12 @@ def _skewed(case: _skew.cases.Case) -> Case:
     return run
 
 
+def _long(**changes: Any) -> Case:
+    """A task file of `harm.py --mode long`: few devices have few classes of Fashion-MNIST each."""
+    draw = GossipDraw(**changes)
+    return lambda seed, keys: gossip(draw._replace(rate=RATE_FACTOR * draw.rate), seed, keys)
+
+
 _sgd = partial(_digits, "sgd", "train.steps_max=5")
 _ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 
@@ -182,6 +190,8 @@ USUAL: dict[str, Case] = {
     "split": _sgd("faults.events=[{at=2, until=6, partition=0.4}]"),
     "round-trips": _sgd("duration.seconds=14", "network.latency_s=0.3"),
     "table": _table,
+    "long-sgd": _long(),
+    "long-deep": _long(framework="torch", depth=4, optimizer="momentum", rate=0.01, step_s=0.01),
     **{name: _skewed(case) for name, case in _skew.cases.SMALL.items()},
 }
 RARE: dict[str, Case] = {
