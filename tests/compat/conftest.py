@@ -18,7 +18,8 @@ IN_THE_SLOW_TIER = {
     "0.13": {
         "test_a_site_whose_run_has_ended_starts_with_its_result",  # seal and data mark
         "test_an_unfinished_private_run_spends_only_the_rest",  # quota, marks and ledger count
-    }
+    },
+    "0.14": set(),
 }
 """Of the slow tests that repeat per release, these cover a format that the release has changed."""
 

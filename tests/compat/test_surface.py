@@ -13,7 +13,21 @@ from p2pfl.compat import names
 from tests.compat.surface import documented_names, problem, python_lines
 
 HERE = Path(__file__).parent
-RELEASES = ("0.2", "0.3", "0.4", "0.5", "0.6", "0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13")
+RELEASES = (
+    "0.2",
+    "0.3",
+    "0.4",
+    "0.5",
+    "0.6",
+    "0.7",
+    "0.8",
+    "0.9",
+    "0.10",
+    "0.11",
+    "0.12",
+    "0.13",
+    "0.14",
+)
 LEARNERS = ("numpy_learner.NumpyLearner(", "torch_learner.TorchLearner(")
 TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in LEARNERS))
 """No signature shows that these work; `test_old_programs.py` uses them."""
