@@ -218,7 +218,9 @@ class LimitsConfig(Frozen):
     """Bounds on the memory, connections and requests that peers can use."""
 
     header_bytes: int = Field(65_536, ge=16_384, description="largest message header")
-    max_peers: Count = Field(1024, description="peers remembered; bounds a flood of fake ids")
+    max_peers: Count = Field(
+        1024, description="peers remembered besides neighbours; bounds a flood of fake ids"
+    )
     max_unresolved: Count = Field(
         64, description="unanswered exchanges whose outcome is still queried"
     )

@@ -26,12 +26,14 @@ def smoothed(mean: float, value: float) -> float:
     return value if mean == 0 else mean + SMOOTHING * (value - mean)
 
 
-def put_bounded(table: dict[K, T], key: K, value: T, limit: int) -> None:
-    """Store `value` as the newest entry; evict the oldest if there are more than `limit`."""
+def put_bounded(
+    table: dict[K, T], key: K, value: T, limit: int, kept: frozenset[K] = frozenset()
+) -> None:
+    """Store `value` as the newest entry; evict the oldest beyond `limit` and the `kept` keys."""
     table.pop(key, None)
     table[key] = value
-    if len(table) > limit:
-        del table[next(iter(table))]
+    while len(table) > (limit + len(kept) if kept else limit):
+        del table[next(oldest for oldest in table if oldest not in kept)]
 
 
 # --- rates ----------------------------------------------------------------------------------------

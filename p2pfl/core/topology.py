@@ -26,7 +26,7 @@ import inspect
 import math
 import re
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial, wraps
 from types import MappingProxyType
@@ -44,6 +44,7 @@ F = TypeVar("F", bound=Callable[..., Iterable[int]])
 
 EDGES = "edges:"
 _VERTEX = re.compile(r"(?!.*--)[^,\s]([^,]*[^,\s])?")
+_OTHER_FILE = re.compile(r"\.(?!toml$|graphml$)[a-z]\w*$", re.IGNORECASE)
 _NO_NAMES: Mapping[str, str] = MappingProxyType({})
 
 
@@ -130,9 +131,14 @@ class Rule:
         return self.parameter if self.name == "random" else None
 
     @property
+    def links_all(self) -> bool:
+        """Whether any two members are neighbours."""
+        return self.name in ("full", "random")
+
+    @property
     def follows_ids(self) -> bool:
         """Whether a member's links depend on its place among the sorted ids."""
-        return not self.links and self.name not in ("full", "random")
+        return not self.links and not self.links_all
 
     def listed_neighbours(
         self, me: str, members: Sequence[str], names: Mapping[str, str]
@@ -190,9 +196,14 @@ def parse_rule(text: str) -> Rule:
             missing, not wanted or out of bounds.
     """
     if text.startswith(EDGES):
-        return edges(_pairs(text))
+        return _parse_edges(text)
     match = re.fullmatch(r"(.+?)-([0-9]{1,9})", text)
     name, number = (match[1], int(match[2])) if match else (text, None)
+    if name not in RULES and _OTHER_FILE.search(text):
+        raise ConfigError(
+            f"{text}: a topology file must be TOML (.toml) or GraphML (.graphml); "
+            "convert it, for example with networkx.write_graphml"
+        )
     return with_parameter(name, number, f"neighbour rule '{text}'")
 
 
@@ -265,14 +276,15 @@ def edges(pairs: Iterable[Sequence[str]]) -> Rule:
     return Rule("edges", 0, links)
 
 
-def _pairs(text: str) -> list[tuple[str, str]]:
+@lru_cache(maxsize=8)  # simulated nodes share one copy of a long list
+def _parse_edges(text: str) -> Rule:
     pairs = []
     for part in text.removeprefix(EDGES).split(","):
         a, dashes, b = part.strip().partition("--")
         if not dashes:
             raise ConfigError(f"neighbour rule '{text}': '{part}' is not a link, expected A--B")
         pairs.append((a.strip(), b.strip()))
-    return pairs
+    return edges(pairs)
 
 
 # --- rules over the sorted ids ------------------------------------------------------------------
@@ -428,18 +440,17 @@ def _adjacency(links: tuple[tuple[str, str], ...]) -> dict[str, tuple[str, ...]]
 
 
 def _assign_vertices(
-    members: Members, vertices: Iterable[str], names: Mapping[str, str]
+    members: Members, vertices: Container[str], names: Mapping[str, str]
 ) -> dict[str, Members]:
     """Map each vertex to the member with that id, or else to all members with that name.
 
     Names are not authenticated: with one member per vertex, an impostor could displace the owner.
     """
-    wanted = set(vertices)
-    by_id = {member: (member,) for member in members if member in wanted}
+    by_id = {member: (member,) for member in members if member in vertices}
     by_name: dict[str, Members] = {}
     for member in members:
-        name = names.get(member)
-        if member not in by_id and name in wanted and name not in by_id:
+        name = names.get(member, "")
+        if member not in by_id and name in vertices and name not in by_id:
             by_name[name] = (*by_name.get(name, ()), member)
     return by_id | by_name
 

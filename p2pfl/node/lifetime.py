@@ -35,6 +35,7 @@ from p2pfl.ports import (
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
+    from p2pfl.node.exchange.overlay import Overlay
 
 _UPKEEP_S = 0.2
 _SETTLING_S = 1.0
@@ -204,10 +205,25 @@ class Lifetime:
             async for peer in seen:
                 self.peering.on_announcement(peer)
 
+    def _new_overlay(self) -> Overlay:
+        from p2pfl.node.exchange.overlay import Overlay  # only sparse topologies need it
+
+        partners = self.node.initiator.partners
+        overlay = Overlay(
+            partners=partners,
+            rpc=partners.rpc,
+            rng=partners.rng,
+            spawn=self.tasks.spawn,
+            is_discovered=self.peering.is_discovered,
+        )
+        partners.rpc.riders.append(overlay)
+        return overlay
+
     async def _upkeep(self) -> None:
         """Periodically send probes, resolve exchanges and expire old state."""
         node = self.node
         state, members, present = node.state, node.members, 1
+        overlay: Overlay | None = None
         while True:
             if error := node.recorder.lack_of_memory or node.recorder.rule_error:
                 raise error  # or it would train on, and never mix
@@ -215,6 +231,9 @@ class Lifetime:
             for revocation in self.revocations.fresh() if self.revocations is not None else ():
                 node.trust.deny(revocation)
             node.initiator.detach_slow_exchanges()
+            if overlay is not None or not node.initiator.partners.rule.links_all:
+                overlay = overlay or self._new_overlay()
+                overlay.tick()
             for ask in members.tick(now):
                 self.tasks.spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
             self.one_way.tick()

@@ -212,7 +212,7 @@ class ReplyCache:
         # that clocks of slightly different speed do no harm
         self._horizon_s = horizon_s * 2.25
         self.limit = limit_bytes
-        self._limit_peers = limit_peers
+        self.limit_peers = limit_peers
         self._initiators: dict[str, _Initiator] = {}
         self.nbytes = 0
         self.arriving_bytes = 0
@@ -229,7 +229,7 @@ class ReplyCache:
         initiator = self._initiators.get(peer)
         if initiator is not None:
             return len(initiator.replies) < _REPLIES_MAX
-        return len(self._initiators) < self._limit_peers or self._idle() is not None
+        return len(self._initiators) < self.limit_peers or self._idle() is not None
 
     def acknowledged(self, peer: str, incarnation: int, floor: int) -> bool:
         """Drop the replies below `peer`'s ack floor; return False for an outdated incarnation."""
@@ -294,7 +294,7 @@ class ReplyCache:
         return next((peer for peer, one in self._initiators.items() if not one.replies), None)
 
     def _record(self, peer: str, incarnation: int, floor: int) -> _Initiator:
-        if len(self._initiators) >= self._limit_peers and (idle := self._idle()) is not None:
+        if len(self._initiators) >= self.limit_peers and (idle := self._idle()) is not None:
             del self._initiators[idle]
         initiator = self._initiators[peer] = _Initiator(incarnation, floor, {})
         return initiator

@@ -172,10 +172,12 @@ class PeerTimes:
     Attributes:
         bandwidth: the best rate of the last four transfers, if it is below `slow_bytes_per_s`:
             then this node's line is slow, or those of all its peers. Otherwise infinite.
+        kept: peers that are never evicted.
     """
 
     def __init__(self, limit: int, slow_bytes_per_s: float = 0.0) -> None:
         self.bandwidth = math.inf
+        self.kept: frozenset[str] = frozenset()
         self._limit, self._slow_bytes_per_s = limit, slow_bytes_per_s
         self._latest_rates: tuple[float, ...] = ()
         self._peers: dict[str, PeerRtt] = {}
@@ -191,7 +193,7 @@ class PeerTimes:
         times = self._peers.get(peer)
         if times is None:
             times = PeerRtt()
-            put_bounded(self._peers, peer, times, self._limit)
+            put_bounded(self._peers, peer, times, self._limit, self.kept)
         return times
 
     def known(self, peer: str) -> PeerRtt | None:

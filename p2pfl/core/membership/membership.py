@@ -29,7 +29,7 @@ SWIM: Das, Gupta & Motivala, DSN 2002. Lifeguard: Dadgar, Phillips & Currey, arX
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from heapq import heapify, heappop, heappush
 
@@ -69,13 +69,14 @@ class Membership:
         incarnation: how many times this node has been started.
         config: intervals, timeouts and multipliers.
         rng: source of randomness.
-        max_peers: maximum size of the member table, dead members included.
+        max_peers: maximum size of the member table, dead members included; `keep` may exceed it.
 
     Attributes:
         refutation: this incarnation's refutation counter; every packet carries it.
         due: when `tick` has something to do; before that it returns at once.
         table: the members; others only read it, as caches do its `version`.
         live, alive, verified: see `MemberTable`.
+        kept, banned: the ids given to `keep` and to `ban`.
         on_nack: see `FailureDetector`.
         is_vouched_for: whether another member says that it hears from this one.
     """
@@ -99,7 +100,8 @@ class Membership:
         self._expiries: list[tuple[float, str]] = []
         self._changes: list[MemberChanged] = []
         self._expected_tick = math.inf
-        self._banned: set[str] = set()
+        self.banned: set[str] = set()
+        self.kept: frozenset[str] = frozenset()
         self._leaving = False
         self._join_budget_due, self._join_budget = -math.inf, JOINS_PER_INTERVAL
         self.live, self.alive, self.verified = members.live, members.alive, members.verified
@@ -180,7 +182,7 @@ class Membership:
 
     def ban(self, node: str, now: float) -> list[MemberChanged]:
         """Remove a member and ignore all further messages from it and rumours about it."""
-        self._banned.add(node)
+        self.banned.add(node)
         member = self._known.get(node)
         if member is not None:
             if member.status is not DEAD:
@@ -200,6 +202,17 @@ class Membership:
             if member is not None and member.is_plausible(rumour):
                 self._apply_rumour(member, rumour, sender, now)
         return self.changes()
+
+    def keep(self, rumours: Sequence[Rumour], now: float) -> list[MemberChanged]:
+        """Hold these members beside `max_peers` others until the next call; probe the unmet."""
+        before, self.kept = self.kept, frozenset(rumour.node for rumour in rumours)
+        for node in sorted(before - self.kept):
+            if node in self._known and self._unkept_count() > self._max_peers:
+                self._evict(node, now)
+        changes = self.on_rumours(rumours, "", now)
+        for node in sorted(self.kept.difference(self.verified())):
+            self._probe_now(node, now)
+        return changes
 
     # --- probing
 
@@ -295,6 +308,11 @@ class Membership:
     def version(self) -> int:
         """Grows whenever `live`, `alive`, `verified` or `names` may have changed."""
         return self.table.version
+
+    @property
+    def is_full(self) -> bool:
+        """Whether a further member would have to replace another."""
+        return self._unkept_count() >= self._max_peers
 
     def last_heard(self, node: str) -> float:
         """Return the time of a member's last message, or -inf if there was none."""
@@ -467,20 +485,25 @@ class Membership:
 
         A full table evicts its oldest dead member; on direct contact also an unverified one.
         """
-        if node == self._me or node in self._banned:
+        if node == self._me or node in self.banned:
             return None
-        if len(self._known) >= self._max_peers:
-            evicted = next(iter(self.table.dead), None)
+        if len(self._known) >= self._max_peers and node not in self.kept and self.is_full:
+            evicted = next((dead for dead in self.table.dead if dead not in self.kept), None)
             if evicted is None and is_direct:
-                evicted = next(
-                    (m.node for m in self._known.values() if m.direct_version == UNKNOWN), None
-                )
-                if evicted is not None:
-                    self._transition(self._known[evicted], DEAD, "made room", now)
+                unmet = (m.node for m in self._known.values() if m.direct_version == UNKNOWN)
+                evicted = next((other for other in unmet if other not in self.kept), None)
             if evicted is None:
                 return None
-            self._forget(evicted)
+            self._evict(evicted, now)
         return self.table.admit(node, addresses, now)
+
+    def _unkept_count(self) -> int:
+        return len(self._known) - (len(self._known.keys() & self.kept) if self.kept else 0)
+
+    def _evict(self, node: str, now: float) -> None:
+        if self._known[node].status is not DEAD:
+            self._transition(self._known[node], DEAD, "made room", now)
+        self._forget(node)
 
     def _forget(self, node: str) -> None:
         self.table.forget(node)

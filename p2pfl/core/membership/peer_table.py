@@ -96,6 +96,11 @@ class PeerTable:
 
     # --- who is who ------------------------------------------------------------------------------
 
+    @property
+    def kept(self) -> frozenset[str]:
+        """The neighbours that are remembered beyond the limit."""
+        return self._members.kept
+
     def is_member(self, peer: str) -> bool:
         """Whether a peer is in the swarm now."""
         is_heard = self._members.status_of(peer) in (ALIVE, SUSPECT)
@@ -242,7 +247,7 @@ class PeerTable:
             heard = _Heard(capabilities, Claim(*claim))
         heard.reads_extensions = bool(capabilities & _EXTENSIONS)
         heard.has_addressed |= bool(packet.recipient)
-        put_bounded(self._heard, peer, heard, self._limit)
+        put_bounded(self._heard, peer, heard, self._limit, self._members.kept)
         if packet.is_metered:
             put_bounded(self.metered, peer, now, self._limit)
         else:
@@ -252,7 +257,9 @@ class PeerTable:
     def on_reply(self, reply: Packet) -> None:
         """A member has replied from its own address."""
         self.reachability.on_reply(reply.sender)
-        put_bounded(self.last_addresses, reply.sender, reply.address, self._limit)
+        put_bounded(
+            self.last_addresses, reply.sender, reply.address, self._limit, self._members.kept
+        )
 
     def on_unanswered(self, request: Packet) -> None:
         """A request got no reply.

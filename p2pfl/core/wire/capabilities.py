@@ -53,6 +53,8 @@ class Capability(IntFlag):
     """Asks that masses be the rows, and not their root."""
     ABSENCES = 1 << 20
     """Reads the extensions `time` and `classes`."""
+    DIRECTORY = 1 << 23
+    """Reads the extension `directory` of a probe."""
     MEAN = 1 << 12
     """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 

@@ -101,6 +101,7 @@ class Partners:
     Attributes:
         backoff_until: the peers that have refused or failed, and when they may be picked again.
         topology: the text of `rule`, for the status.
+        rewirings: how often `follow` was called.
     """
 
     rule: Rule
@@ -108,6 +109,8 @@ class Partners:
     rpc: Rpc
     rng: np.random.Generator
     backoff_until: dict[str, float] = field(default_factory=dict)
+    rewirings: int = 0
+    _planned: tuple[str, ...] | None = None
     _shared_names: set[str] = field(default_factory=set)
     _neighbours_version: int = -1
     _neighbours: tuple[str, ...] = ()
@@ -126,29 +129,54 @@ class Partners:
     def follow(self, rule: Rule, *, repairs: bool) -> None:
         """Choose neighbours by this rule from now on; `repairs` replaces `repair_topology`."""
         self.rule, self._repairs, self.topology = rule, repairs, rule.text
+        self.rewirings += 1
+        if rule.links_all or self.is_exact:
+            self._planned = None
         self._neighbours_version = self._free_version = -1
+
+    def plan(self, neighbours: tuple[str, ...] | None) -> None:
+        """Take the neighbours that the directory gives (`overlay.py`); None without one.
+
+        Robust mode does not, since false entries would let one member choose them.
+        """
+        if self.rpc.state.robust is None and not self.is_exact:
+            self._planned = neighbours
+            self._neighbours_version = self._free_version = -1
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether the links are listed, and stay the same whoever is present."""
+        return bool(self.rule.links) and not self._repairs
 
     def neighbours(self) -> tuple[str, ...]:
         """Return the neighbours among verified members; suspects stay, to avoid rewiring."""
-        if self._neighbours_version != self.rpc.members.table.version:
-            self._neighbours_version = self.rpc.members.table.version
-            verified = self.rpc.members.verified()
-            if self.rule.links:
-                self._neighbours = self._by_edge_list(verified)
+        members = self.rpc.members
+        if self._neighbours_version != members.table.version:
+            self._neighbours_version = members.table.version
+            if self._planned is None:
+                names = members.names() if self.rule.links else {}
+                names[self.rpc.me] = self.rpc.config.name
+                self._warn_of_shared_names(names)
+                self._neighbours = self.among(members.verified(), names)
             else:
-                try:
-                    self._neighbours = self.rule.neighbours(self.rpc.me, verified)
-                except RuleError as error:  # it may work again with other members
-                    self.rpc.recorder.rule_failed(error)
+                self._neighbours = tuple(sorted({*self._planned} & {*members.verified()}))
         return self._neighbours
+
+    def among(self, members: Sequence[str], names: dict[str, str]) -> tuple[str, ...]:
+        """Apply the topology to these sorted ids, which have these names."""
+        if self.rule.links:
+            return self._by_edge_list(members, names)
+        try:
+            return self.rule.neighbours(self.rpc.me, members)
+        except RuleError as error:  # it may work again with other members
+            self.rpc.recorder.rule_failed(error)
+            return self._neighbours
 
     def is_linked(self, peer: str) -> bool:
         """Whether the topology lets this node take a peer's model to catch up."""
-        return self._repairs or not self.rule.links or peer in self.neighbours()
+        return not self.is_exact or peer in self.neighbours()
 
-    def _by_edge_list(self, members: Sequence[str]) -> tuple[str, ...]:
-        names = self.rpc.members.names() | {self.rpc.me: self.rpc.config.name}
-        self._warn_of_shared_names(names)
+    def _by_edge_list(self, members: Sequence[str], names: dict[str, str]) -> tuple[str, ...]:
         listed = self.rule.listed_neighbours(self.rpc.me, members, names)
         if not self._repairs:
             return listed
@@ -163,9 +191,9 @@ class Partners:
 
     def _warn_of_shared_names(self, names: dict[str, str]) -> None:
         """Warn once for each name in the topology that several nodes use."""
-        places, called = {end for link in self.rule.links for end in link}, Counter(names.values())
-        for name in sorted(places - self._shared_names):
-            if called[name] > 1:
+        called = Counter(names.values())
+        for name in sorted(called.keys() - self._shared_names):
+            if called[name] > 1 and any(name in link for link in self.rule.links):
                 self._shared_names.add(name)
                 detail = f"{called[name]} nodes are called '{name}' and share its links"
                 self.rpc.recorder.fault("name", detail)

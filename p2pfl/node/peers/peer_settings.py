@@ -119,7 +119,7 @@ class PeerSettings:
             return
         has_data = not packet.capabilities & Capability.NO_DATA.value
         peer = _Peer(packet.incarnation, packet.address, packet.name, has_data, encoded, settings)
-        put_bounded(self._peers, packet.sender, peer, self._limit)
+        put_bounded(self._peers, packet.sender, peer, self._limit, self._table.kept)
         self._adopt(packet.sender)
         self._verdict(packet.sender)
 

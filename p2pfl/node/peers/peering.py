@@ -208,6 +208,10 @@ class Peering:
                 return
         self._contact(peer.node, peer.addresses)
 
+    def is_discovered(self, node: str) -> bool:
+        """Whether discovery announces a peer at present."""
+        return node in self._discovered
+
     def _drop_discovered(self, node: str | None) -> None:
         """Forget the addresses that discovery announced for a peer."""
         self.incompatible.unmark(self._discovered.pop(node or "", ()))
