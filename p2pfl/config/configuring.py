@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 from pydantic import BaseModel, ValidationError
+from pydantic_core import PydanticCustomError
 
 from p2pfl.compat.keys import current_key, rename_keys
 from p2pfl.errors import ConfigError
@@ -84,12 +85,23 @@ def explain(error: ValidationError, model: type[BaseModel], where: str) -> str:
     return "; ".join(_sentence(item, model, where) for item in error.errors())
 
 
+def reworded(error: ValidationError, model: type[BaseModel]) -> ValidationError:
+    """Return the error with the sentences of `explain`; its types and locations stay."""
+    details: list[Any] = []
+    for item in error.errors():
+        sentence = _sentence(item, model, "").removeprefix(": ")
+        kind = PydanticCustomError(item["type"], sentence, item.get("ctx"))
+        details.append({"type": kind, "loc": item["loc"], "input": item["input"]})
+    return ValidationError.from_exception_data(error.title, details, hide_input=True)
+
+
 def _sentence(item: Any, model: type[BaseModel], where: str) -> str:
     path = [str(part) for part in item["loc"]]
     key = ".".join(path) or "values"
     if item["type"] == "extra_forbidden":
         known = _keys_beside(model, path[:-1])
-        near = difflib.get_close_matches(path[-1], known, n=1)
+        near = [name for name in known if name == f"mean_{path[-1]}"]
+        near = near or difflib.get_close_matches(path[-1], known, n=1)
         near = near or [name for name in known if path[-1] in name.split("_")]
         hint = f", did you mean '{near[0]}'?" if near else f"; known: {', '.join(sorted(known))}"
         return f"{where}: unknown key '{key}'{hint}"
@@ -106,12 +118,12 @@ def _sentence(item: Any, model: type[BaseModel], where: str) -> str:
 
 def _keys_beside(model: type[BaseModel], path: list[str]) -> list[str]:
     for part in path:
+        if part.isdigit():  # the place in a list of tables
+            continue
         field = model.model_fields.get(part)
-        if (
-            field is None
-            or not isinstance(field.annotation, type)
-            or not issubclass(field.annotation, BaseModel)
-        ):
+        kinds = (field.annotation, *get_args(field.annotation)) if field else ()
+        tables = [one for one in kinds if isinstance(one, type) and issubclass(one, BaseModel)]
+        if not tables:
             return []
-        model = field.annotation
+        model = tables[0]
     return list(model.model_fields)

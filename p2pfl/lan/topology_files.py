@@ -9,7 +9,7 @@ import difflib
 import logging
 import re
 from collections.abc import Mapping
-from functools import cache
+from functools import cache, lru_cache
 from io import BytesIO
 from os.path import isfile
 from pathlib import Path
@@ -19,6 +19,7 @@ from p2pfl.core.topology import RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
 from p2pfl.support.decoding import decode_text
 from p2pfl.support.files import read_bounded
+from p2pfl.support.text import nfc
 from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name, parse_toml
 
 log = logging.getLogger(__name__)
@@ -32,12 +33,22 @@ def load_rule(text: str) -> Rule:
     Raises:
         ConfigError: as for `read_rule` and `p2pfl.core.topology.parse_rule`.
     """
-    if not is_topology_file(text):
-        return parse_rule(text)
+    return read_rule(_located(text)) if is_topology_file(text) else parse_rule(text)
+
+
+def load_labels(text: str) -> Mapping[str, str]:
+    """Return the labels by vertex, if `text` names a GraphML file that `load_rule` reads."""
+    if not text.lower().endswith(".graphml"):
+        return {}
+    path = _located(text)
+    return _graphml(read_bounded(path), path.name)[1]
+
+
+def _located(text: str) -> Path:
     path = Path(text)
     if not isfile(path) and path.parent in (Path(), Path("topologies")):
-        path = files_by_name("topologies", path.suffix.lower()).get(path.stem, path)
-    return read_rule(path)
+        return files_by_name("topologies", path.suffix.lower()).get(path.stem, path)
+    return path
 
 
 def is_topology_file(text: str) -> bool:
@@ -84,9 +95,9 @@ def _table(path: Path) -> dict[str, Any]:
     except ValueError as error:
         # an invalid path, such as one with a NUL byte
         raise ConfigError(f"cannot be read: {error}") from None
-    return (
-        _graphml(content, path.name) if path.suffix.lower() == ".graphml" else parse_toml(content)
-    )
+    if path.suffix.lower() == ".graphml":
+        return _graphml(content, path.name)[0]
+    return parse_toml(content)
 
 
 def _from_table(table: Mapping[str, Any]) -> Rule:
@@ -124,8 +135,9 @@ def _reject_unknown(values: Mapping[str, Any], allowed: list[str]) -> None:
             raise ConfigError(f"unknown key '{key}' = {values[key]!r}{hint}")
 
 
-def _graphml(content: bytes, name: str) -> dict[str, Any]:
-    """Convert GraphML to the table that the equivalent TOML file would give."""
+@lru_cache(maxsize=4)  # a scenario asks many times
+def _graphml(content: bytes, name: str) -> tuple[dict[str, Any], dict[str, str]]:
+    """Convert GraphML to the table that the equivalent TOML file would give, and its labels."""
     import networkx as nx
 
     try:
@@ -133,6 +145,8 @@ def _graphml(content: bytes, name: str) -> dict[str, Any]:
     except (nx.NetworkXError, SyntaxError, LookupError, ValueError) as error:
         # a damaged XML file is a SyntaxError to the parser, an unknown encoding a LookupError
         raise ConfigError(f"not GraphML: {error}") from None
+    except RecursionError:
+        raise ConfigError("its groups are nested too deeply; save it without groups") from None
     if graph.is_directed():
         raise ConfigError(
             "the graph is directed, neighbours must be mutual: edgedefault=undirected"
@@ -142,8 +156,15 @@ def _graphml(content: bytes, name: str) -> dict[str, Any]:
     if lone := list(nx.isolates(graph)):
         _warn_once(f"{name}: nodes without a link are left out: {len(lone)}, such as {lone[0]!r}")
     # networkx calls the nodes of a grid "(0, 1)", and a comma separates links
-    links = [[str(end).replace(", ", " ") for end in link] for link in graph.edges()]
-    return {"edges": links, "description": graph.graph.get("description")}
+    vertices = {node: nfc(str(node).replace(", ", " ")) for node in graph}
+    links = [[vertices[end] for end in link] for link in graph.edges()]
+    labels = {
+        vertices[node]: nfc(" ".join(str(value).split()))
+        for node, data in graph.nodes(data=True)
+        for key, value in data.items()
+        if key.lower() == "label" and value is not None and str(value).strip()
+    }
+    return {"edges": links, "description": graph.graph.get("description")}, labels
 
 
 @cache

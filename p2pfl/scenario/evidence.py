@@ -77,7 +77,7 @@ def _final(trace: Trace) -> list[str]:
 
 def _apart(trace: Trace, among: Iterable[str]) -> Iterator[str]:
     mixed = ((name, partner) for name, one in trace.members.items() for partner in one.partners)
-    group_of = _components(trace.names, mixed)
+    group_of = components(trace.names, mixed)
     final = [name for name in among if name in trace.members]
     groups = sorted({tuple(sorted(group_of[name])) for name in final}, key=lambda g: (len(g), g))
     if alone := [group[0] for group in groups if len(group) == 1]:
@@ -89,13 +89,14 @@ def _apart(trace: Trace, among: Iterable[str]) -> Iterator[str]:
         yield f"{_names(groups[0])} did not mix with {_names(groups[1])}, directly or by others"
 
 
-def _components(names: Iterable[str], pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
+def components(names: Iterable[str], pairs: Iterable[tuple[str, str]]) -> dict[str, set[str]]:
     """For each node, those that the pairs connect it with, and itself."""
     group_of = {name: {name} for name in names}
     for a, b in pairs:
         if group_of[a] is not group_of[b]:
-            joint = group_of[a] | group_of[b]
-            group_of |= dict.fromkeys(joint, joint)
+            smaller, larger = sorted((group_of[a], group_of[b]), key=len)
+            larger |= smaller
+            group_of |= dict.fromkeys(smaller, larger)
     return group_of
 
 
@@ -106,7 +107,7 @@ def _parts(trace: Trace) -> list[tuple[str, ...]]:
     usable = [(names[a], names[b]) for a, b in links if not _is_kept_apart(trace, a, b)]
     if len(usable) == len(links):
         return [names]
-    return sorted({tuple(sorted(part)) for part in _components(names, usable).values()})
+    return sorted({tuple(sorted(part)) for part in components(names, usable).values()})
 
 
 def _is_kept_apart(trace: Trace, a: int, b: int) -> bool:

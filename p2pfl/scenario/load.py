@@ -19,7 +19,7 @@ from p2pfl.config import NodeConfig, configuring
 from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.topology import EDGES, Rule, edges
 from p2pfl.errors import CodeError, ConfigError
-from p2pfl.lan.topology_files import load_rule
+from p2pfl.lan.topology_files import load_labels, load_rule
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import task_file
 from p2pfl.learning.task.modules import late_imports, run_file
@@ -28,8 +28,8 @@ from p2pfl.learning.user_code import user_errors
 from p2pfl.node.config_checks import with_draws
 from p2pfl.scenario.own_code import registered, validated, with_names_of
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.labels import vertex_indices
 from p2pfl.scenario.spec.scenario import file_of_program
-from p2pfl.scenario.spec.selectors import unpadded
 from p2pfl.scenario.spec.setting import names_table
 from p2pfl.support.files import read_bounded
 from p2pfl.support.toml import files_by_name, parse_toml
@@ -148,12 +148,13 @@ def topology_rule(scenario: Scenario, text: str | None = None) -> Rule:
     rule = with_names_of(scenario.task.name, lambda: load_rule(text))
     if not rule.links:
         return rule
-    listed = sorted({vertex for link in rule.links for vertex in link}, key=_vertex_order)
-    known = {unpadded(name): name for name in scenario.names}
-    ours = {vertex: known[unpadded(vertex)] for vertex in listed if unpadded(vertex) in known}
-    is_from_zero = {*map(unpadded, listed)} == {f"n{index}" for index in range(scenario.nodes)}
-    if len(listed) == scenario.nodes and (is_from_zero or not ours):
-        ours = dict(zip(listed, scenario.names, strict=True))
+    listed, names = vertex_indices(rule.links, scenario.nodes), scenario.names
+    if text != scenario.topology:  # a later graph may draw the same devices in another order
+        drawn, known = load_labels(text), scenario.labels.indices
+        same = {vertex: known.get(drawn.get(vertex, vertex)) for vertex in listed}
+        if set(same.values()) == set(range(scenario.nodes)):
+            listed = same
+    ours = {vertex: names[at] for vertex, at in listed.items() if at is not None}
     others = [vertex for vertex in listed if vertex not in ours]
     missing = sorted(set(scenario.names).difference(ours.values()))
     if others or missing:
@@ -170,12 +171,6 @@ def topology_rule(scenario: Scenario, text: str | None = None) -> Rule:
 def topology_rules(scenario: Scenario) -> list[Rule]:
     """Return the rules of `Scenario.topologies`; raises as `topology_rule`."""
     return [topology_rule(scenario, text) for text in scenario.topologies]
-
-
-def _vertex_order(vertex: str) -> list[tuple[int, str]]:
-    """Sorts numbers by their value, and the "(row column)" of a grid row by row."""
-    parts = vertex.split() if vertex.startswith("(") else [vertex]
-    return [(len(part), part) for part in parts]
 
 
 def common_config(scenario: Scenario) -> NodeConfig:

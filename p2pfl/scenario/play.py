@@ -15,6 +15,7 @@ from p2pfl.errors import ConfigError, ProgramError
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.learning.task.modules import late_imports
 from p2pfl.scenario.engine.alone import with_runs_alone
+from p2pfl.scenario.engine.capacity import check_capacity
 from p2pfl.scenario.engine.director import Director
 from p2pfl.scenario.engine.injectors import fault
 from p2pfl.scenario.engine.run import Run, Show, expected_s
@@ -68,6 +69,7 @@ def play(
             )
         from p2pfl.scenario.process_engine.state_dirs import unused_folder
 
+        check_capacity(scenario, engine)
         folder = unused_folder(folder or Path("run"))
     return with_comparisons(_run(scenario, engine, folder, show, events), folder)
 

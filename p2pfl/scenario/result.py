@@ -62,6 +62,8 @@ class Result:
             "sent_bytes": trace.sent,
             **{METRIC + name: values for name, values in trace.metrics.items()},
         }
+        if trace.label_column:
+            columns["label"] = np.tile(trace.label_column, len(trace.times))
         return DataFrame({name: values.ravel() for name, values in columns.items()})
 
     def plot(self, path: str | os.PathLike[str] | None = None) -> Figure:
@@ -71,11 +73,17 @@ class Result:
 
         return plot_run(self.trace, None if path is None else Path(path))
 
-    def graph(self, since: float = 0.0, until: float = math.inf) -> nx.Graph:
-        """Return the links that were used between two times, with their number of `exchanges`."""
+    def graph(
+        self, since: float = 0.0, until: float = math.inf, *, labels: bool = False
+    ) -> nx.Graph:
+        """Return the links that were used between two times, with their number of `exchanges`.
+
+        Its nodes are n1, n2, ..., or with `labels` have the names that the topology gave them.
+        """
         import networkx as nx
 
         names, rows = self.trace.names, self.trace.exchanges
+        names = (labels and self.trace.label_column) or names
         ends = np.sort(rows[(since <= rows[:, 0]) & (rows[:, 0] < until), 1:].astype(int))
         graph = nx.empty_graph(names)
         for (a, b), count in sorted(Counter(map(tuple, ends.tolist())).items()):

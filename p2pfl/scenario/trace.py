@@ -17,6 +17,8 @@ from numpy.typing import NDArray
 
 from p2pfl.ports import State
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.spec.labels import Labels
+from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.sim.host import Presence
 
 __all__ = ["STALENESS_EDGES", "Floats", "Mark", "NodeProgress", "Presence", "Progress", "Trace"]
@@ -149,6 +151,7 @@ class Trace:
         wall_s: real seconds that the run took.
         notes: deviations from the scenario.
         folder: has the logs and state directories of real nodes.
+        node_labels: the topology's names of the nodes. Mappings by name also take these.
     """
 
     scenario: Scenario
@@ -204,6 +207,23 @@ class Trace:
     exchanges: Floats = field(default_factory=lambda: np.zeros((0, 3)))
     planned_links: tuple[tuple[int, int], ...] = ()
     folder: Path | None = None
+    node_labels: Labels = field(default_factory=Labels)
+
+    def __post_init__(self) -> None:
+        for values in (self.models, self.results, self.ended_s, self.members, self.scores_alone):
+            if isinstance(values, ByName):
+                values.labelled(self.node_labels.indices)
+
+    @property
+    def titles(self) -> tuple[str, ...]:
+        """The nodes' names for display, by index, as in "gateway (n6)"."""
+        return tuple(map(self.node_labels.title, self.names))
+
+    @property
+    def label_column(self) -> tuple[str, ...]:
+        """Each node's label, or else its name; empty if no node has a label."""
+        shown = self.node_labels.shown
+        return tuple(shown.get(name, name) for name in self.names) if shown else ()
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -224,12 +244,14 @@ class NodeProgress:
         state: in a word or two: waiting, starting, training, frozen, killed, ...
         accuracy: its latest, None where it has none or does not answer.
         age: of its model, None where it does not answer.
+        label: its name in the topology, if it has one there.
     """
 
     name: str
     state: str
     accuracy: float | None = None
     age: int | None = None
+    label: str = ""
 
 
 @dataclass(frozen=True, slots=True)

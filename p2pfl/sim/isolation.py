@@ -7,6 +7,7 @@ from the event loop, so it cannot be swallowed.
 
 from __future__ import annotations
 
+import logging
 import socket
 import subprocess  # nosec B404 # only to refuse it
 import sys
@@ -17,6 +18,8 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, NoReturn
 
 from p2pfl.sim.loop import Escape, VirtualLoop
+
+log = logging.getLogger(__name__)
 
 _CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns")
 _GUARDED: list[tuple[Any, str, str]] = [
@@ -55,6 +58,11 @@ def outside() -> Iterator[None]:
         yield
 
 
+def warn_of_clocks() -> None:
+    """Have the calling thread, which trains for a world, warn when it first reads a real clock."""
+    _here.warns = True
+
+
 @contextmanager
 def _watched(loop: VirtualLoop | None) -> Iterator[None]:
     before, _here.loop = getattr(_here, "loop", None), loop
@@ -68,15 +76,25 @@ def _guarded(original: Callable[..., Any], what: str, *, is_clock: bool) -> Call
     """Wrap a function so that it raises `Escape` when called from a simulation."""
 
     def guarded(*args: Any, **named: Any) -> Any:
-        if getattr(_here, "loop", None) is not None:
+        is_in_world = getattr(_here, "loop", None) is not None
+        if is_in_world or (is_clock and getattr(_here, "warns", False)):
             frame = sys._getframe(1)
             module = str(frame.f_globals.get("__name__", ""))
             is_harmless = is_clock and module.partition(".")[0] in _MAY_READ_CLOCKS
             if not (is_harmless or module == _PRINTER):
-                _escape(what, frame)
+                (_escape if is_in_world else _warn)(what, frame)
         return original(*args, **named)
 
     return guarded
+
+
+def _warn(what: str, frame: Any) -> None:
+    _here.warns = False
+    log.warning(
+        "%s in %s:%d; that is the real clock, so a seed repeats the run only if training does not "
+        "depend on it",
+        *(what, frame.f_code.co_filename, frame.f_lineno),
+    )
 
 
 def _escape(what: str, frame: Any) -> NoReturn:

@@ -8,25 +8,33 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import math
 import os
 import secrets
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, TypeVar
 
 from p2pfl.build.running import RunningNode, node_from_options, ungrouped, unreported_failures
+from p2pfl.core.topology import EDGES, edges
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
+from p2pfl.lan.topology_files import is_topology_file, load_rule
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.learning.task import BUILT_IN
 from p2pfl.product_loader import may_be_table
+from p2pfl.scenario.spec.graphs import topology_text
+from p2pfl.scenario.spec.labels import read_labels, vertex_indices
+from p2pfl.scenario.spec.selectors import ByName
+
+log = logging.getLogger(__package__)
 
 T = TypeVar("T")
 
@@ -36,7 +44,7 @@ _FIXED_OPTIONS = {"name", "state_dir", "bind", "interface", "interfaces", "adver
 
 
 class LiveSwarm:
-    """The nodes of the fixture `live_swarm`; they are called n1, n2, ...
+    """The nodes of the fixture `live_swarm`; they are called n1, n2, ..., or as in the topology.
 
     `nodes["n1"]` is the `RunningNode` of that node's latest start, and iterating gives those of the
     nodes that are up.
@@ -46,9 +54,16 @@ class LiveSwarm:
     """
 
     def __init__(
-        self, tasks: asyncio.TaskGroup, options: Mapping[str, Any], folder: Path, beside: Path
+        self,
+        tasks: asyncio.TaskGroup,
+        options: Mapping[str, Any],
+        folder: Path,
+        beside: Path,
+        labels: Mapping[str, int] | None = None,
     ) -> None:
         self.folder = folder
+        self._labels = labels or {}
+        self._paused: dict[str, ExitStack] = {}
         self._tasks = tasks
         self._beside = beside
         self._common = {"swarm": f"test-{secrets.token_hex(6)}", **options}
@@ -63,7 +78,7 @@ class LiveSwarm:
         self._began = time.monotonic()
 
     def __getitem__(self, name: str) -> RunningNode:
-        self._check(name)
+        (name,) = self._checked(name)
         return self._nodes[name]
 
     def __iter__(self) -> Iterator[RunningNode]:
@@ -75,6 +90,7 @@ class LiveSwarm:
         Args:
             options: those of `start_node`, in place of the swarm's; they hold for later starts too.
         """
+        name = self._name(name)
         if name in self._up():
             raise ConfigError(f"{name} is running; stop or kill it first, or call restart")
         options = self._options.get(name, self._common) | options
@@ -92,14 +108,15 @@ class LiveSwarm:
 
     async def stop(self, *names: str) -> None:
         """Shut nodes down gracefully: they save a checkpoint, and tell their peers."""
-        self._check(*names)
+        names = self._checked(*names)
         self._stopped.update(names)
+        self._resume(*names)
         await asyncio.gather(*(self._nodes[name].stop() for name in names))
         await asyncio.wait([self._runs[name] for name in names])
 
     async def kill(self, *names: str) -> None:
         """Crash nodes: they lose what came after their last checkpoint, and tell no peer."""
-        self._check(*names)
+        names = self._checked(*names)
         for name in names:
             self._nodes[name].node.skip_shutdown()
             self._note(name, "killed")
@@ -111,15 +128,30 @@ class LiveSwarm:
         await self.stop(name)
         return await self.start(name, **options)
 
+    async def pause(self, *names: str) -> None:
+        """Freeze nodes after their present cycle; what is sent to them waits."""
+        for name in self._checked(*names):
+            if name not in self._up():
+                raise ConfigError(f"{name} is down, so it cannot be paused; start it first")
+            if name not in self._paused:
+                self._paused[name] = _frozen(self._nodes[name])
+                self._note(name, "paused")
+
+    def _resume(self, *names: str) -> None:
+        for name in self._paused.keys() & names:
+            self._paused.pop(name).close()
+            self._note(name, "resumed")
+
     async def cut(self, *names: str) -> None:
         """Partition these nodes from all others; they stay connected to each other."""
-        self._check(*names)
+        names = self._checked(*names)
         self._islands.append(set(names))
         for name in names:
             self._note(name, f"cut off, in the group {', '.join(names)}")
 
     async def heal(self) -> None:
-        """End all partitions, and restart the killed nodes."""
+        """End all pauses and partitions, and restart the killed nodes."""
+        self._resume(*self._paused)
         for name in {name for island in self._islands for name in island}:
             self._note(name, "reconnected")
         self._islands.clear()
@@ -149,21 +181,23 @@ class LiveSwarm:
     @property
     def peers(self) -> dict[str, int]:
         """How many peers each node has; without the nodes that are down."""
-        return {name: len(self._nodes[name].peers) for name in self._up()}
+        counts = ByName({name: len(self._nodes[name].peers) for name in self._up()})
+        return counts.labelled(self._labels)
 
     @property
     def accuracy(self) -> float:
         """The mean test accuracy; NaN until each node has one.
 
-        It leaves out nodes without test data, and those that the test has stopped or killed.
+        It leaves out nodes without test data, and those that are stopped, killed or paused.
         """
-        nodes = [node for name, node in self._nodes.items() if name not in self._stopped]
+        away = self._stopped | self._paused.keys()
+        nodes = [node for name, node in self._nodes.items() if name not in away]
         scores = [node.status()["accuracy"] for node in nodes if _is_scored(node)]
         return fmean(scores) if scores and None not in scores else math.nan
 
     def events(self, name: str, kind: type[T]) -> list[T]:
         """The events of one class of `p2pfl.events` that a node has had, over all its starts."""
-        self._check(name)
+        (name,) = self._checked(name)
         return [event for _, event in self._seen[name] if isinstance(event, kind)]
 
     def report(self) -> str:
@@ -194,9 +228,15 @@ class LiveSwarm:
     def _up(self) -> list[str]:
         return [name for name, run in self._runs.items() if not run.done()]
 
-    def _check(self, *names: str) -> None:
-        if not names or not self._nodes.keys() >= set(names):
-            raise ConfigError(f"expected names among {list(self._nodes)}, got {list(names)}")
+    def _name(self, name: str) -> str:
+        return f"n{self._labels[name] + 1}" if name in self._labels else name
+
+    def _checked(self, *names: str) -> tuple[str, ...]:
+        found = tuple(map(self._name, names))
+        if not found or not self._nodes.keys() >= set(found):
+            known = [*self._nodes, *self._labels]
+            raise ConfigError(f"expected names among {known}, got {list(names)}")
+        return found
 
     def _note(self, name: str, event: Event | str) -> None:
         self._seen.setdefault(name, []).append((time.monotonic() - self._began, event))
@@ -238,6 +278,9 @@ class LiveSwarm:
             return any((name in island) != (other in island) for island in self._islands)
 
         async def request(address: str, *arguments: Any, **named: Any) -> Packet:
+            ends = name, self._names_by_port.get(address.rpartition(":")[2])
+            while self._paused.keys() & ends:  # noqa: ASYNC110 (either end may be paused anew)
+                await asyncio.sleep(_POLL_S)
             if is_cut(address):
                 await asyncio.sleep(_POLL_S)  # a real failure takes time too, so no retry spins
                 raise PeerUnreachable(f"the test has cut off {address}")
@@ -248,6 +291,37 @@ class LiveSwarm:
 
         transport.request = transport.relay_request = request  # type: ignore[method-assign]
         return transport
+
+
+def _frozen(running: RunningNode) -> ExitStack:
+    """Stop a node's training and its failure detector, until the result is closed."""
+    undo, members = ExitStack(), running.node.members
+    if not running.node.throttle.is_held:
+        running.pause()
+        undo.callback(running.resume)
+    members.tick = lambda now: []  # type: ignore[method-assign]
+    undo.callback(delattr, members, "tick")
+    return undo
+
+
+def _drawn(topology: Any, nodes: int, beside: Path) -> tuple[str, Mapping[str, int]]:
+    """Put a graph with a vertex for each node on n1, n2, ... as a scenario does; add its labels."""
+    try:
+        text = topology_text(topology)
+    except ValueError as error:
+        raise ConfigError(f"topology: {error}") from None
+    if is_topology_file(text):
+        text = str(_located(text, beside))
+    elif not text.startswith(EDGES):
+        return text, {}
+    links = load_rule(text).links
+    ours = {v: f"n{at + 1}" for v, at in vertex_indices(links, nodes).items() if at is not None}
+    if not links or any(end not in ours for link in links for end in link):
+        return text, {}
+    labels = read_labels([text], nodes)
+    for note in labels.notes:
+        log.warning("live_swarm: %s", note)
+    return edges([(ours[a], ours[b]) for a, b in links]).text, labels.indices
 
 
 def _is_scored(node: RunningNode) -> bool:
@@ -274,9 +348,13 @@ async def running_swarm(
     __tracebackhide__ = True
     report, task = "", options["task"]
     is_table = isinstance(task, str | os.PathLike) and may_be_table(_located(task, beside))
+    labels: Mapping[str, int] = {}
+    if options.get("topology") is not None:
+        topology, labels = _drawn(options["topology"], nodes, beside)
+        options = {**options, "topology": topology}
     try:
         async with asyncio.TaskGroup() as tasks:
-            swarm = LiveSwarm(tasks, options, folder, beside)
+            swarm = LiveSwarm(tasks, options, folder, beside, labels)
             try:
                 for number in range(1, nodes + 1):
                     shard = None if is_table else f"{number}/{nodes}"
@@ -284,6 +362,7 @@ async def running_swarm(
                 yield swarm
             finally:
                 report = swarm.report()
+                swarm._resume(*swarm._paused)
                 for run in swarm._runs.values():
                     if not run.cancelling():
                         run.cancel()

@@ -206,7 +206,8 @@ class Swarm:
     @property
     def sent_bytes(self) -> Mapping[str, float]:
         """The bytes of all messages that each node has sent."""
-        return ByName(zip(self.trace.names, self.trace.sent[-1].tolist(), strict=True))
+        sent = ByName(zip(self.trace.names, self.trace.sent[-1].tolist(), strict=True))
+        return sent.labelled(self.trace.node_labels.indices)
 
     @property
     def consensus_distance(self) -> float:
@@ -223,7 +224,8 @@ class Swarm:
     def peers(self) -> dict[str, int]:
         """How many others each node believes alive; without the nodes that are down."""
         known = zip(self.trace.names, self.trace.peers[-1], strict=True)
-        return ByName({name: int(count) for name, count in known if np.isfinite(count)})
+        counts = ByName({name: int(count) for name, count in known if np.isfinite(count)})
+        return counts.labelled(self.trace.node_labels.indices)
 
     @property
     def trace(self) -> Trace:

@@ -109,3 +109,20 @@ async def test_a_private_node_spends_no_budget_of_the_user(live_swarm, tmp_path,
     async with live_swarm("digits-linear", nodes=1, epsilon=3) as nodes:
         assert list(nodes.folder.glob("*/*.ledger"))
     assert not list(tmp_path.iterdir())
+
+
+async def test_a_hub_that_is_paused_by_its_name_falls_silent_and_comes_back(live_swarm):
+    star = [("gateway", "cam"), ("gateway", "door")]
+    quick = {"probe_interval_s": 0.2, "probe_timeout_s": 0.15}
+    async with live_swarm(
+        "digits-numpy", nodes=3, topology=star, membership=quick, step_s=0.02
+    ) as nodes:
+        hub = nodes["gateway"]
+        assert hub is nodes["n3"]
+        await nodes.until(lambda: nodes.peers == {"n1": 2, "n2": 2, "n3": 2})
+        await nodes.pause("gateway")
+        cycles = hub.status()["cycles"]
+        await nodes.until(lambda: nodes.peers["cam"] == 1)
+        assert hub.status()["cycles"] <= cycles + 1
+        await nodes.heal()
+        await nodes.until(lambda: nodes.peers["cam"] == 2 and hub.status()["cycles"] > cycles + 1)

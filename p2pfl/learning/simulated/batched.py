@@ -65,14 +65,20 @@ class JobQueue:
     Args:
         train: does them, in a thread of its own.
         size: jobs of a batch, >= 1.
+        initializer: is called first in that thread.
     """
 
-    def __init__(self, train: Callable[[Sequence[Job]], None], size: int) -> None:
+    def __init__(
+        self,
+        train: Callable[[Sequence[Job]], None],
+        size: int,
+        initializer: Callable[[], None] | None = None,
+    ) -> None:
         self._train = train
         self._size = size
         self._waiting: list[Job] = []
         self._done: dict[Job, Future[None]] = {}
-        self._thread = ThreadPoolExecutor(1, "training")
+        self._thread = ThreadPoolExecutor(1, "training", initializer)
 
     def put(self, job: Job) -> None:
         """Add a job to the next batch."""
@@ -176,6 +182,7 @@ class BatchedTrainer:
         task: what to learn.
         swarm: name of the swarm; its hash seeds the initial weights.
         nodes: how many learners there will be at once.
+        initializer: is called first in the thread that trains the batches.
 
     Attributes:
         task: what is learnt.
@@ -187,7 +194,9 @@ class BatchedTrainer:
         TaskError: as `build_learner`.
     """
 
-    def __init__(self, task: Task, *, swarm: str, nodes: int) -> None:
+    def __init__(
+        self, task: Task, *, swarm: str, nodes: int, initializer: Callable[[], None] | None = None
+    ) -> None:
         parts = prepare(task, swarm, test_rows=TEST_ROWS)
         self._parts = replace(
             parts, train=_aligned_copy(parts.train), test=_aligned_copy(parts.test)
@@ -200,7 +209,7 @@ class BatchedTrainer:
         self._queue: JobQueue | None = None
         self._stack = self._build_stack()
         if self._stack is not None:
-            self._queue = JobQueue(self._stack.train, self.size)
+            self._queue = JobQueue(self._stack.train, self.size, initializer)
             if not self._matches_single(self._queue):
                 self._queue.close()
                 self._queue = self._stack = None

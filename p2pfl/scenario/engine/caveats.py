@@ -33,6 +33,7 @@ def caveats(scenario: Scenario) -> list[str]:
         if key in values.get(table, ())
     ]
     notes += overruled(common_config(scenario))
+    notes += scenario.labels.notes
     return [*notes, *_of_events(scenario), *_of_topology(scenario), *_of_churn_trace(scenario)]
 
 
@@ -62,6 +63,8 @@ def _of_comparison(trace: Trace) -> Iterator[str]:
     scenario, node = trace.scenario, trace.scenario.node
     is_own = scenario.measure.model == "own"
     if any(member.epochs for member in trace.members.values()):
+        if node.limits.max_peers < scenario.nodes - 1 and not trace.has_ended:
+            yield "a run by epochs may never end unless limits.max_peers has room for all nodes"
         if is_own:
             yield "measure.model is meant for gossip; a run by epochs ends with one common model"
     elif node.preset == "ad-psgd" and trace.steps:
@@ -147,6 +150,8 @@ def _of_events(scenario: Scenario) -> Iterator[str]:
 def _of_topology(scenario: Scenario) -> Iterator[str]:
     rule, gossip = topology_rule(scenario), scenario.node.gossip
     exchanges = common_config(scenario).gossip.exchanges_per_cycle
+    if rule.name == "full" and scenario.nodes - 1 > (limit := scenario.node.limits.max_peers):
+        yield f"topology full is not kept: a node knows only limits.max_peers = {limit} others"
     for later in topology_rules(scenario)[1:]:
         if (later.draws or 0) > exchanges:
             yield (
@@ -167,7 +172,7 @@ def _of_topology(scenario: Scenario) -> Iterator[str]:
 def _of_churn_trace(scenario: Scenario) -> Iterator[str]:
     if scenario.churn.trace is None:
         return
-    changes = read_changes(scenario.churn.trace, scenario.nodes)
+    changes = read_changes(scenario.churn.trace, scenario.nodes, scenario.labels.indices)
     if changes.origin:
         yield f"churn.trace has Unix times: the run begins at its first, {changes.origin:.0f}"
     if unnamed := scenario.nodes - len(np.unique(changes.node)):

@@ -16,7 +16,7 @@ shorter one.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple, TypeAlias
 
 import numpy as np
@@ -65,7 +65,7 @@ def schedule(scenario: Scenario, horizon_s: float, rng: np.random.Generator) -> 
         case "diurnal":
             away = [_diurnal(churn, horizon_s, generator) for generator in generators]
         case "trace":
-            away = _from_trace(churn, nodes)
+            away = _from_trace(churn, nodes, scenario.labels.indices)
         case _:
             return []
     actions = [
@@ -96,9 +96,9 @@ def _diurnal(
             yield (day + dusk) * churn.period_s, (day + 1 - dusk) * churn.period_s
 
 
-def _from_trace(churn: Churn, nodes: int) -> list[Intervals]:
+def _from_trace(churn: Churn, nodes: int, labels: Mapping[str, int]) -> list[Intervals]:
     assert churn.trace is not None
-    changes = read_changes(churn.trace, nodes)
+    changes = read_changes(churn.trace, nodes, labels)
     starts = np.searchsorted(changes.node, np.arange(1, nodes))
     times = np.split(changes.at, starts)
     states = np.split(changes.is_up, starts)
@@ -168,7 +168,7 @@ def initially_absent(scenario: Scenario) -> list[int]:
     if who is None:
         return []
     if isinstance(who, tuple):
-        found = sorted(resolve_names(who, nodes))
+        found = sorted(scenario.indices(who))
     else:
         found = list(range(nodes))[-count_of(who, nodes) :]
     if len(found) >= nodes:
@@ -182,11 +182,15 @@ def initially_absent(scenario: Scenario) -> list[int]:
 def scenario_step_times(scenario: Scenario) -> NDArray[np.float64]:
     """The step times for the scenario's seed, so that the same nodes are slow on both stages."""
     rng = np.random.default_rng([scenario.seed, 0x57E9])
-    return step_times(scenario.compute, scenario.names, rng)
+    labels = scenario.labels.indices if scenario.compute.trace else None
+    return step_times(scenario.compute, scenario.names, rng, labels)
 
 
 def step_times(
-    compute: Compute, names: Sequence[str], rng: np.random.Generator
+    compute: Compute,
+    names: Sequence[str],
+    rng: np.random.Generator,
+    labels: Mapping[str, int] | None = None,
 ) -> NDArray[np.float64]:
     """Return each node's seconds per local step: (n,) float64, all > 0.
 
@@ -197,6 +201,7 @@ def step_times(
         compute: the scenario's table; `jitter` is not applied here.
         names: of the n nodes, n1 .. n`n`.
         rng: used only for lognormal times and for assigning the lines of a trace.
+        labels: the indices of nodes by their names in the topology.
 
     Raises:
         ConfigError: the trace cannot be read, or a value in it is out of bounds.
@@ -208,7 +213,7 @@ def step_times(
     elif compute.distribution == "factors":
         found *= np.resize(np.array(compute.factors, np.float64), n)
     elif compute.trace is not None:
-        indices, seconds = read_step_times(compute.trace, n)
+        indices, seconds = read_step_times(compute.trace, n, labels)
         if indices is None:
             rounds = -(-n // len(seconds))
             return np.concatenate([rng.permutation(seconds) for _ in range(rounds)])[:n]

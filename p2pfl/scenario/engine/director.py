@@ -20,7 +20,7 @@ from p2pfl.scenario.engine.churn import ChurnAction, initially_absent, schedule,
 from p2pfl.scenario.engine.injectors import INJECTORS, is_users
 from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.load import topology_rule
-from p2pfl.scenario.spec import FAULTS, ChurnEvent, FaultEvent, Scenario, Who
+from p2pfl.scenario.spec import FAULTS, ChurnEvent, FaultEvent, Scenario, Who, resolve_names
 from p2pfl.scenario.trace import Mark
 from p2pfl.sim.faults import Link
 from p2pfl.sim.world import rng_for
@@ -44,6 +44,7 @@ class Director:
     Attributes:
         marks: the actions so far, without random or traced churn.
         done: how often nodes were killed, started again and so on, by all causes.
+        labels: the topology's names of the nodes.
     """
 
     def __init__(self, scenario: Scenario, stage: Stage, announce: Callable[[str], None]) -> None:
@@ -64,6 +65,7 @@ class Director:
         self._lasting: list[tuple[int, Undo]] = []  # unplanned faults, by their place in `marks`
         self._topologies: list[FaultEvent] = []  # the changes in force, of which the last holds
         self._rules = {text: topology_rule(scenario, text) for text in scenario.topologies}
+        self.labels = scenario.labels
 
     def connect(self) -> None:
         """Apply the scenario's per-node and per-link network settings."""
@@ -290,12 +292,15 @@ class Director:
         return [island for island in (*islands, rest) if island]
 
     def _select(self, who: Who, among: Sequence[int]) -> list[int]:
+        if isinstance(who, tuple):
+            return sorted(resolve_names(who, self._scenario.nodes, self.labels.indices))
         return select_nodes(who, self._scenario.nodes, among, self._rng)
 
     def _names_text(self, indices: Sequence[int]) -> str:
         if len(indices) > _LISTED:
             return f"{len(indices)} nodes"
-        return ", ".join(self._scenario.names[index] for index in indices) or "nobody"
+        names = self._scenario.names
+        return ", ".join(self.labels.title(names[index]) for index in indices) or "nobody"
 
     def _with_miss(self, mark: Mark, missed: Sequence[int], *, is_void: bool) -> Mark:
         if not (missed or is_void):

@@ -206,6 +206,9 @@ def topology_links(
     if rule.draws is not None:
         count, among = min(rule.draws, len(ids)), np.array(list(ids), np.intp)
         drawn = [(a, int(b)) for a in ids for b in rng.choice(among, count, replace=False)]
+    elif rule.links and len(ids) == len(names):
+        places = {name: index for index, name in enumerate(names)}
+        drawn = [(places[a], places[b]) for a, b in rule.links]
     elif rule.links or len(ids) <= _LINKED_MAX:
         members, labels = sorted(indices), {node: names[index] for node, index in indices.items()}
         drawn = [

@@ -14,6 +14,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.scenario.checks import known_mean, worst_tenth
 from p2pfl.scenario.engine.caveats import caveats, caveats_of_run
 from p2pfl.scenario.engine.director import Director
+from p2pfl.scenario.engine.graph_check import graph_notes
 from p2pfl.scenario.engine.members import members
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, topology_links, used_links
 from p2pfl.scenario.engine.stage import Stage
@@ -233,10 +234,12 @@ class Run:
             ended_s=ByName({scenario.names[at]: s for at, s in sorted(self._stage.ended.items())}),
             has_ended=self._has_ended,
             may_end=self._stage.may_end,
+            node_labels=self.director.labels,
             warnings=stage.warnings.texts(),
             **facts,
         )
-        return replace(trace, notes=(*doubts(trace), *trace.notes, *caveats_of_run(trace)))
+        notes = *doubts(trace), *graph_notes(trace, ids), *trace.notes, *caveats_of_run(trace)
+        return replace(trace, notes=notes)
 
     async def _wait_for_starting(self, every_s: float) -> None:
         """Extend the run until no node was starting in the samples behind the final figures.
@@ -334,6 +337,7 @@ class Run:
                     stage.state(index),
                     float(accuracy) if np.isfinite(accuracy) else None,
                     int(age) if np.isfinite(age) else None,
+                    self.director.labels.shown.get(name, ""),
                 )
                 for index, (name, accuracy, age) in enumerate(rows)
             ]

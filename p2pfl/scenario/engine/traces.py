@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -25,6 +25,7 @@ from p2pfl.support.readers.columns import RawColumn
 from p2pfl.support.readers.delimited import read_csv
 from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.support.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
+from p2pfl.support.text import nfc
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +69,7 @@ class _Device(_Line):
     step_s: Positive
 
 
-def read_changes(path: str, nodes: int) -> Changes:
+def read_changes(path: str, nodes: int, labels: Mapping[str, int] | None = None) -> Changes:
     """Read a churn trace, with the columns node, at and up.
 
     Raises:
@@ -81,12 +82,14 @@ def read_changes(path: str, nodes: int) -> Changes:
         raise ConfigError(f"{path}: 'at' begins at {origin:.0f}, which is no time in seconds")
     at = at - origin
     up = trace.states("up")
-    lines, indices = trace.nodes(nodes)
+    lines, indices = trace.nodes(nodes, labels or {})
     order = np.lexsort((at[lines], indices))
     return Changes(indices[order], at[lines][order], up[lines][order] == 1, origin)
 
 
-def read_step_times(path: str, nodes: int) -> tuple[NDArray[np.intp] | None, Floats]:
+def read_step_times(
+    path: str, nodes: int, labels: Mapping[str, int] | None = None
+) -> tuple[NDArray[np.intp] | None, Floats]:
     """Read a compute trace, with the column step_s and optionally node.
 
     Returns:
@@ -104,7 +107,7 @@ def read_step_times(path: str, nodes: int) -> tuple[NDArray[np.intp] | None, Flo
     if not all(named):
         where = trace.where(named.index(False))
         raise ConfigError(f"{where}: some lines name a node and some do not")
-    lines, indices = trace.nodes(nodes)
+    lines, indices = trace.nodes(nodes, labels or {})
     return indices, seconds[lines]
 
 
@@ -149,14 +152,16 @@ class _Trace:
         self._check(name, (values == 0) | (values == 1))
         return values
 
-    def nodes(self, count: int) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    def nodes(
+        self, count: int, labels: Mapping[str, int]
+    ) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
         """Return a row and a node's index for each node of each row."""
         column = self.columns["node"]
         cells, codes = column.distinct()
         spans = []
         for cell in cells:
             try:
-                spans.append(_span(cell, count))
+                spans.append(_span(cell, count, labels))
             except ConfigError as error:
                 raise ConfigError(f"{self.where(column.index(cell))}: {error}") from None
         firsts, sizes = np.array(spans, np.intp)[codes].T
@@ -213,7 +218,7 @@ def _read_grid(path: str, names: tuple[str, ...]) -> Grid:
     return grid
 
 
-def _span(cell: str, nodes: int) -> tuple[int, int]:
+def _span(cell: str, nodes: int, labels: Mapping[str, int]) -> tuple[int, int]:
     """Return the first index and the number of the nodes that `n3`, `3`, `n1-n3` or `all` name."""
     text = cell.strip().casefold()
     if not text:
@@ -226,5 +231,8 @@ def _span(cell: str, nodes: int) -> tuple[int, int]:
         last = int(found[2] or first)
         if 1 <= first <= last <= nodes:
             return first - 1, last - first + 1
+    if (label := nfc(cell.strip())) in labels:
+        return labels[label], 1
+    if found is not None:
         raise ConfigError(f"node '{text}' is not within n1 .. n{nodes}")
     raise ConfigError(f"node {quoted(cell)} names no node, expected a name (n3) or a range (n3-n7)")

@@ -87,7 +87,9 @@ def _outcome(trace: Trace) -> list[str]:
     for name, one in trace.members.items():
         if one.sealed:
             trainers = list_text(sorted(one.trainers))
-            holders.setdefault((one.sealed, trainers, one.shortfall), []).append(name)
+            holders.setdefault((one.sealed, trainers, one.shortfall), []).append(
+                trace.node_labels.title(name)
+            )
     for (model, trainers, shortfall), names in holders.items():
         found.append(f"The sealed model {model}, trained by {trainers}, is at {list_text(names)}.")
         found[-1] += f" It is partial, as {shortfall}." if shortfall else ""
@@ -108,11 +110,12 @@ def _members(trace: Trace) -> dict[str, Any]:
         state = _STATES[Presence(trace.presence[-1, index])]
         rows.append(
             [
-                name,
+                trace.node_labels.title(name),
                 f"ended at {ended[name]:,.1f} s" if name in ended else state,
                 f"{steps:,}",
                 percent(steps / total),
-                list_text(sorted(one.partners if one else ())) or "nobody",
+                list_text(sorted(map(trace.node_labels.title, one.partners if one else ())))
+                or "nobody",
                 size_text(float(sent)),
                 *(_score_text(key, own.get(key, math.nan)) for key in keys),
             ]

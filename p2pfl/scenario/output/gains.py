@@ -60,7 +60,7 @@ def gains(trace: Trace, most: int) -> Gains | None:
     for name, pair in both.items():
         alone, together = (scores.get(key, math.nan) for scores in pair)
         cells = [
-            name,
+            trace.node_labels.title(name),
             _text(alone, form),
             _text(together, form),
             _text(together - alone, "+" + form),

@@ -181,7 +181,7 @@ def status_line(progress: Progress) -> str:
     """Format the progress in one line; for few nodes, with the accuracy of each."""
     mean, distance = number(progress.mean), _short(progress.distance)
     if 0 < len(progress.nodes) <= _NODES_IN_LINE:
-        nodes = "  ".join(f"{one.name} {_brief(one)}" for one in progress.nodes)
+        nodes = "  ".join(f"{one.label or one.name} {_brief(one)}" for one in progress.nodes)
         return f"{_when(progress)}  mean {mean}  consensus distance {distance}  {nodes}"
     worst = number(progress.worst_tenth)
     return (
@@ -252,7 +252,7 @@ def _nodes(nodes: Iterable[NodeProgress], curves: Curves) -> Table:
         state = Text(one.state, _STYLES.get(one.state, "yellow"))
         age = "-" if one.age is None else f"{one.age:,}"
         curve = Text(curves.of(one.name), "green")
-        table.add_row(one.name, state, number(one.accuracy), curve, age)
+        table.add_row(Text(one.label or one.name), state, number(one.accuracy), curve, age)
     return table
 
 

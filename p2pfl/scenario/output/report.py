@@ -133,7 +133,7 @@ def _shown_links(pairs: Iterable[tuple[int, int]], known: dict[int, int]) -> lis
 
 def recording(trace: Trace, command: str, folder: Path | None = None) -> dict[str, Any]:
     """Everything that the page shows of a run, as plain JSON values."""
-    scenario, names = trace.scenario, trace.names
+    scenario, names = trace.scenario, trace.titles
     indices = _evenly(scenario.nodes, NODES)
     samples = _evenly(len(trace.times), min(SAMPLES, CELLS // max(len(indices), 1)))
     known = {index: at for at, index in enumerate(indices)}

@@ -40,6 +40,7 @@ from p2pfl.scenario.load import dump
 from p2pfl.scenario.output.gains import both_scores
 from p2pfl.scenario.replay import versions
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats, Presence, Trace
+from p2pfl.support.spreadsheets import as_text
 
 SERIES, NODES, NODES_CSV, SUMMARY = "series.csv", "nodes.parquet", "nodes.csv", "summary.json"
 
@@ -69,7 +70,7 @@ def write_tables(trace: Trace, folder: Path, *, command: str = "") -> list[Path]
         blocks = (
             zip(*(column.tolist() for column in block), strict=True) for block in _nodes(trace)
         )
-        _csv(nodes, _COLUMNS, chain.from_iterable(blocks))
+        _csv(nodes, _COLUMNS + ("label",) * bool(trace.label_column), chain.from_iterable(blocks))
     text = json.dumps(summary(trace, command), indent=2, allow_nan=False)
     (folder / SUMMARY).write_text(text + "\n", encoding="utf-8")
     return [folder / SUMMARY, folder / SERIES, nodes]
@@ -166,6 +167,7 @@ def _by_node(trace: Trace) -> dict[str, Any]:
         for name, pair in both_scores(trace).items()
     }
     found = {
+        "labels": dict(trace.node_labels.shown),
         "ended_s": dict(trace.ended_s),
         "scores": scores,
         "limited_by": (limit := bottleneck(trace)) and limit.name,
@@ -194,6 +196,8 @@ def _csv(path: Path, columns: Sequence[str], rows: Iterable[Iterable[Any]]) -> N
 
 
 def _cell(value: Any) -> Any:
+    if isinstance(value, str):
+        return as_text(value)
     if not isinstance(value, float):
         return value
     if math.isnan(value):
@@ -203,7 +207,7 @@ def _cell(value: Any) -> Any:
 
 def _nodes(trace: Trace) -> Iterator[tuple[NDArray[Any], ...]]:
     """Yield the columns of the per-node table, in blocks of samples."""
-    names = np.array(trace.names)
+    names, labels = np.array(trace.names), trace.label_column
     states = np.array([state.name.lower() for state in Presence])
     block = max(1, _BLOCK_ROWS // len(names))
     for begin in range(0, len(trace.times), block):
@@ -215,6 +219,7 @@ def _nodes(trace: Trace) -> Iterator[tuple[NDArray[Any], ...]]:
             np.tile(names, len(times)),
             states[trace.presence[rows].ravel()],
             *(values[rows].ravel() for values in measured),
+            *([np.tile(labels, len(times))] if labels else []),
         )
 
 
@@ -224,6 +229,8 @@ def _parquet(trace: Trace, path: Path) -> None:
 
     kinds = (pa.float64(), pa.string(), pa.string(), *[pa.float64()] * 4)
     schema = pa.schema(list(zip(_COLUMNS, kinds, strict=True)))
+    if trace.label_column:
+        schema = schema.append(pa.field("label", pa.string()))
     # open the file here, because pyarrow parses a name with a colon as a URI
     with path.open("wb") as file, pq.ParquetWriter(file, schema, compression="zstd") as writer:
         for block in _nodes(trace):

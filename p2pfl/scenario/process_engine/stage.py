@@ -451,7 +451,7 @@ class ProcessStage(Stage):
             answering = [node for node in nodes if node.status]
             others = [_alive_peers(node.status) for node in answering]
             ready = sum(
-                found == len(nodes) - 1 and self._is_ready(node.status)
+                self._has_met(node.status, found, len(nodes)) and self._is_ready(node.status)
                 for node, found in zip(answering, others, strict=True)
             )
             if ready == len(nodes) or self.ended or self._cannot_meet(nodes):
@@ -481,6 +481,14 @@ class ProcessStage(Stage):
             self._publish()
         if not self._cannot_meet(nodes):
             announce(f"all {len(nodes)} nodes train and know each other")
+
+    def _has_met(self, status: Mapping[str, Any], found: int, nodes: int) -> bool:
+        """Whether a node knows all others; one without room for them, a neighbour."""
+        limit = self._scenario.node.limits.max_peers
+        if limit >= nodes - 1:
+            return found == nodes - 1
+        may_be_alone = nodes < self._scenario.nodes  # all its neighbours may be absent
+        return found >= limit and bool(status["neighbours"] or may_be_alone)
 
     def _cannot_meet(self, nodes: Sequence[NodeProcess]) -> bool:
         statuses = [node.status for node in nodes]

@@ -44,6 +44,7 @@ from p2pfl.scenario.sim_engine.growing import GrowingData
 from p2pfl.scenario.sim_engine.own_test import with_own_test
 from p2pfl.scenario.spec import MODELLED, Scenario, TaskSpec
 from p2pfl.scenario.spec.scenario import SWARM
+from p2pfl.sim.isolation import warn_of_clocks
 from p2pfl.sim.world import World
 
 NO_CLASSES = "task.partition is iid, since the task has no classes"
@@ -137,7 +138,7 @@ class Learners:
         is_poisoned = self._trains in poison.KINDS
         if is_poisoned:
             task = poison.poisoned(task, self._trains)
-        self._trainer = BatchedTrainer(task, swarm=swarm, nodes=nodes)
+        self._trainer = BatchedTrainer(task, swarm=swarm, nodes=nodes, initializer=warn_of_clocks)
         y = labels(self._trainer.train, spec.split())
         samples = len(y) // (2 if is_poisoned else 1)
         partition, count = spec.split(y), nodes - len(self._without_data)

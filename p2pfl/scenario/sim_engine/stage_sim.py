@@ -29,6 +29,7 @@ from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.node import Node
 from p2pfl.scenario.checks import known_mean
+from p2pfl.scenario.engine.capacity import check_capacity
 from p2pfl.scenario.engine.churn import scenario_step_times
 from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.observe import Recorder, Sample
@@ -105,6 +106,7 @@ def open_simulation(
     is_alone: bool = False,
 ) -> Simulation:
     """Load a scenario's task or prepare for its program; `files` closes what that opens."""
+    check_capacity(scenario, "virtual")
     if scenario.program is None:
         return Simulation(scenario, files.enter_context(closing(Learners(scenario))), log, show)
     from p2pfl.scenario.sim_engine.programs import ProgramStage  # tasks need no `join`

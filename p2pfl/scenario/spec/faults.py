@@ -149,6 +149,8 @@ class FaultEvent(Table):
         for key in given.keys() - FAULTS.keys():
             near = difflib.get_close_matches(key, FAULTS, n=1)
             hint = f"did you mean '{near[0]}'?" if near else f"known: {', '.join(FAULTS)}"
+            if (action := key.removeprefix("re")) in ("kill", "stop", "start"):
+                hint = f"did you mean '{action}' in churn.events?"
             raise ValueError(f"unknown key '{key}', {hint}")
         key = exactly_one(list(given), list(FAULTS))
         kind = FAULTS[key]

@@ -5,12 +5,13 @@ from __future__ import annotations
 import inspect
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from pydantic import (
     BeforeValidator,
     Field,
+    ValidationError,
     field_serializer,
     field_validator,
     model_validator,
@@ -18,6 +19,7 @@ from pydantic import (
 
 from p2pfl.config import NodeConfig
 from p2pfl.config.base import spelt
+from p2pfl.config.configuring import reworded
 from p2pfl.core.codecs import NEAR, standalone
 from p2pfl.learning.task.task_loader import is_task_object
 from p2pfl.scenario.spec.base import Table
@@ -27,9 +29,11 @@ from p2pfl.scenario.spec.faults import (
     Faults,
 )
 from p2pfl.scenario.spec.graphs import Topology, topology_text
+from p2pfl.scenario.spec.labels import Labels, read_labels
 from p2pfl.scenario.spec.measures import Expect, Measure
 from p2pfl.scenario.spec.selectors import (
     count_of,
+    is_reserved,
     names,
     resolve_names,
 )
@@ -108,6 +112,18 @@ class Scenario(Table):
 
         def __init__(self, *, nodes: int, topology: Topology = ..., **keys: Any) -> None:
             """Validate the keys."""
+
+    else:
+
+        def __init__(self, /, **keys: Any) -> None:
+            """Validate the keys, and word mistakes as those in a file."""
+            try:
+                super().__init__(**keys)
+            except ValidationError as error:
+                raise reworded(error, type(self)) from None
+
+        # as in pydantic's `RootModel`; otherwise `model_validate` would come through here too
+        __init__.__pydantic_base_init__ = True
 
     def run(
         self,
@@ -202,7 +218,7 @@ class Scenario(Table):
             )
         for who in self._selectors():
             if isinstance(who, tuple):
-                resolve_names(who, self.nodes)
+                self.indices(who)
             elif isinstance(who, int) and who > self.nodes:
                 raise ValueError(f"{who} nodes are selected, there are {self.nodes}")
         for key in ("alone", "pooled", "fedavg"):
@@ -271,15 +287,25 @@ class Scenario(Table):
         return names(self.nodes)
 
     @property
+    def labels(self) -> Labels:
+        """The names that the topology gives the nodes; this reads its file."""
+        return read_labels(self.topologies, self.nodes)
+
+    def indices(self, who: Sequence[str]) -> list[int]:
+        """Resolve names, ranges and labels; raises `ConfigError` for one that names no node."""
+        labels = None if all(map(is_reserved, who)) else self.labels.indices
+        return resolve_names(who, self.nodes, labels)
+
+    @property
     def without_data(self) -> frozenset[int]:
         """The indices of the members without data."""
-        return frozenset(resolve_names(self.task.no_data, self.nodes))
+        return frozenset(self.indices(self.task.no_data))
 
     @property
     def sites(self) -> dict[int, str]:
         """A name for the NAT that a node is behind, by its index."""
-        alone = [[index] for index in resolve_names(self.network.outbound_only, self.nodes)]
-        together = [resolve_names(site, self.nodes) for site in self.network.sites]
+        alone = [[index] for index in self.indices(self.network.outbound_only)]
+        together = [self.indices(site) for site in self.network.sites]
         return {at: f"site {n}" for n, site in enumerate(alone + together) for at in site}
 
     @property
@@ -289,6 +315,6 @@ class Scenario(Table):
         if self.adversary.attack == "none":
             return ()
         if isinstance(who, tuple):
-            return tuple(sorted(resolve_names(who, self.nodes)))
+            return tuple(sorted(self.indices(who)))
         count = count_of(who, self.nodes)
         return tuple(int((index + 0.5) * self.nodes / count) for index in range(count))

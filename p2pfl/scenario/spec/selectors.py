@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import difflib
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, TypeAlias, TypeVar
 
 from pydantic import (
@@ -11,6 +12,8 @@ from pydantic import (
 )
 
 from p2pfl.errors import ConfigError
+from p2pfl.support.text import nfc
+from p2pfl.support.units import list_text
 
 T = TypeVar("T")
 
@@ -31,11 +34,6 @@ def _check_selector(who: Any) -> Any:
         case str():
             return _check_selector((who,))
         case list() | tuple() if who and all(isinstance(text, str) for text in who):
-            for text in who:
-                if text != "all" and not _NAMES.fullmatch(text):
-                    raise ValueError(
-                        f"'{text}' names no node, expected 'all', a name (n3) or a range (n3-n7)"
-                    )
             return tuple(who)
     raise ValueError("expected a share (0.3), a number (3), or names and ranges (['n1', 'n5-n8'])")
 
@@ -52,22 +50,41 @@ def _check_names(who: Any) -> Any:
 Names: TypeAlias = Annotated[tuple[str, ...], BeforeValidator(_check_names)]
 
 
-def resolve_names(who: Sequence[str], nodes: int) -> list[int]:
+def is_reserved(text: str) -> bool:
+    """Whether a text selects nodes in any scenario: "all", a name (n3) or a range (n3-n7)."""
+    return text == "all" or _NAMES.fullmatch(text) is not None
+
+
+def resolve_names(
+    who: Sequence[str], nodes: int, labels: Mapping[str, int] | None = None
+) -> list[int]:
     """Resolve names and ranges to indices, in the given order and without duplicates.
 
     Raises:
-        ConfigError: a name is not one of n1 .. n`nodes`.
+        ConfigError: a name is not one of n1 .. n`nodes`, or of `labels`.
     """
     found: dict[int, None] = {}
     for text in who:
         match = _NAMES.fullmatch("n1-n" + str(nodes) if text == "all" else text)
         if match is None:
-            raise ConfigError(f"'{text}' names no node, expected a name (n3) or a range (n3-n7)")
+            found[_index_of_label(text, labels or {})] = None
+            continue
         first, last = int(match[1]), int(match[2] or match[1])
         if not 1 <= first <= last <= nodes:
             raise ConfigError(f"'{text}' is not within n1 .. n{nodes}")
         found |= dict.fromkeys(range(first - 1, last))
     return list(found)
+
+
+def _index_of_label(text: str, labels: Mapping[str, int]) -> int:
+    if nfc(text) in labels:
+        return labels[nfc(text)]
+    hint = "expected 'all', a name (n3) or a range (n3-n7)"
+    if near := difflib.get_close_matches(text, labels, n=1):
+        hint = f"did you mean {near[0]!r}?"
+    elif labels:
+        hint += f"; the topology has {list_text([*map(repr, labels)])}"
+    raise ConfigError(f"'{text}' names no node, {hint}")
 
 
 def count_of(who: int | float, among: int) -> int:
@@ -81,9 +98,18 @@ def unpadded(name: str) -> str:
 
 
 class ByName(dict[str, T]):
-    """Values by the name of their node; "n1" also finds "n01"."""
+    """Values by the name of their node; "n1" also finds "n01", and so does a label."""
+
+    _labels: Mapping[str, int] | None = None
+
+    def labelled(self, labels: Mapping[str, int]) -> ByName[T]:
+        """Return itself, and from now on also find the index of a node by these names."""
+        self._labels = labels
+        return self
 
     def _key(self, name: object) -> str:
+        if self._labels and (index := self._labels.get(nfc(str(name)))) is not None:
+            name = f"n{index + 1}"
         return next((key for key in self if unpadded(key) == unpadded(str(name))), "")
 
     def __missing__(self, name: str) -> T:

@@ -1,24 +1,17 @@
-"""Writes rows with their predictions as CSV, in the separator and decimal mark of their source.
-
-A spreadsheet runs a cell that begins with `=`, `+`, `-` or `@` as a formula. Such a cell, unless it
-is a plain number, is written behind an apostrophe (OWASP, "CSV Injection").
-"""
+"""Writes rows with their predictions as CSV, in the separator and decimal mark of their source."""
 
 from __future__ import annotations
 
 import codecs
 import csv
 import io
-import re
 from collections.abc import Iterable, Sequence
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.products.tables.columns.table import Cells, name_key
-
-_FORMULA = re.compile(r"\s*[-+=@＝＋－＠]|[\t\r]")
-_NUMBER = re.compile(r"\s*[-+]([0-9.,' ]*([eE][-+]?[0-9]+)?%?|inf)\s*")
+from p2pfl.support.spreadsheets import as_text
 
 
 def predictions_csv(
@@ -63,11 +56,6 @@ def predicted_names(
     """The name of each row's chosen class; empty where its probabilities are NaN."""
     pairs = zip(chosen.tolist(), np.isnan(outputs[:, 0]).tolist(), strict=True)
     return ("" if is_unknown else classes[at] for at, is_unknown in pairs)
-
-
-def as_text(cell: str) -> str:
-    """The cell in a form that a spreadsheet does not run."""
-    return f"'{cell}" if _FORMULA.match(cell) and not _NUMBER.fullmatch(cell) else cell
 
 
 def _numbers(values: NDArray[np.float64], form: str, decimal: str) -> Iterable[str]:

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from xml.etree.ElementTree import tostring  # nosec B405 # written, never parsed
 
-from p2pfl.products.tables.model.predictions_file import as_text
 from p2pfl.report.markup import paragraph, tag
+from p2pfl.support.spreadsheets import as_text
 from p2pfl.support.text import one_line
 
 _WIDTH = 100

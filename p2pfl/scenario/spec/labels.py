@@ -1,0 +1,96 @@
+"""The names that a drawn graph gives its devices, beside the nodes' own n1, n2, ...
+
+A name such as n3 always means the third node, so a label can never take it from that node.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+
+from p2pfl.core.topology import EDGES
+from p2pfl.errors import ConfigError
+from p2pfl.lan.topology_files import is_topology_file, load_labels, load_rule
+from p2pfl.scenario.spec.selectors import is_reserved, names, unpadded
+from p2pfl.support.text import printable
+from p2pfl.support.units import list_text
+
+
+@dataclass(frozen=True, slots=True)
+class Labels:
+    """The graph's names of a scenario's nodes.
+
+    Attributes:
+        shown: the label, or else the name of the vertex, by the name of each node that has one.
+        indices: the index of the node that each label or name of a vertex means.
+        notes: say which labels are not used.
+    """
+
+    shown: Mapping[str, str] = field(default_factory=dict)
+    indices: Mapping[str, int] = field(default_factory=dict)
+    notes: tuple[str, ...] = ()
+
+    def title(self, name: str) -> str:
+        """Return a node's name for display: "gateway (n6)", or "n6" without a label."""
+        return f"{self.shown[name]} ({name})" if name in self.shown else name
+
+
+def vertex_indices(links: Iterable[tuple[str, str]], nodes: int) -> dict[str, int | None]:
+    """Return the index of the node that each vertex is, or None if it is none.
+
+    If there is a vertex for each node, but under other names, they are taken in sorted order.
+    """
+    listed = sorted({vertex for link in links for vertex in link}, key=_vertex_order)
+    known, bare = {f"n{at + 1}": at for at in range(nodes)}, {*map(unpadded, listed)}
+    is_from_zero = bare == {f"n{at}" for at in range(nodes)}
+    if len(listed) == nodes and (is_from_zero or bare.isdisjoint(known)):
+        return {vertex: at for at, vertex in enumerate(listed)}
+    return {vertex: known.get(unpadded(vertex)) for vertex in listed}
+
+
+def _vertex_order(vertex: str) -> list[tuple[int, str]]:
+    """Sorts numbers by their value, and the "(row column)" of a grid row by row."""
+    parts = vertex.split() if vertex.startswith("(") else [vertex]
+    return [(len(part), part) for part in parts]
+
+
+def read_labels(topologies: Iterable[str], nodes: int) -> Labels:
+    """Return the labels of the first topology that has any.
+
+    Raises:
+        ConfigError: a file cannot be read, or a graph has another number of nodes.
+    """
+    for text in topologies:
+        if text.startswith(EDGES) or is_topology_file(text):
+            labels = _labels_of(text, nodes)
+            if labels.indices or labels.notes:
+                return labels
+    return Labels()
+
+
+def _labels_of(topology: str, nodes: int) -> Labels:
+    every = vertex_indices(load_rule(topology).links, nodes)
+    vertices = {vertex: at for vertex, at in every.items() if at is not None}
+    if every and not vertices:
+        raise ConfigError(
+            f"topology must link the scenario's {nodes} nodes, and links {len(every)} nodes"
+        )
+    ours, drawn = names(nodes), load_labels(topology)
+    is_counted = any(vertices == {str(at + first): at for at in range(nodes)} for first in (0, 1))
+    indices = {} if is_counted else {v: at for v, at in vertices.items() if not is_reserved(v)}
+    uses, unused = Counter(drawn.values()), []
+    for vertex, at in vertices.items():
+        label = drawn.get(vertex, vertex)
+        if label == vertex or unpadded(label) == unpadded(ours[at]):
+            continue
+        if is_reserved(label) or label in indices or uses[label] > 1:
+            unused.append(f"{label!r} on {ours[at]}")
+        else:
+            indices[label] = at
+    note = (
+        f"topology: labels that also mean other nodes are not used: {list_text(unused)}; "
+        "give each device a name of its own that is not of the form n3"
+    )
+    shown = {ours[at]: printable(name) for name, at in indices.items()}
+    return Labels(shown, indices, (note,) if unused else ())
