@@ -56,9 +56,9 @@ class TrainConfig(WithAuto):
         "times; 0 switches it off. auto: 1 - 1 / the nodes that train, from 0.5 to 0.9",
     )
     drift_correction: bool = Field(
-        True,
-        description="learn from the exchanges how own data pull away from the swarm, and cancel "
-        "that in every step",
+        False,
+        description="cancel in every step how own data pull away from the swarm. It can speed up a "
+        "short run, and ruin a long one. auto: off",
     )
     share_schedule: bool = Field(
         True,
