@@ -116,16 +116,19 @@ class Reloaded:
 class Teacher:
     """An earlier model, from which a classifier distils the classes of absent members.
 
-    With q as its probabilities of those classes, and 0 for the others, the target of a row is
-    q + (1 - sum q) one_hot(y). If it gives y less than `UNKNOWN_BELOW`, q is halved: it takes the
-    rows of a new class for others, and would keep that class from being learnt.
+    With q as its probabilities of those classes, and 0 for the label y and all others, the target
+    of a row is q + (1 - sum q) one_hot(y). It takes unfamiliar rows for absent classes, so q is
+    scaled down until it never outvotes the label: to `ROW_SHARE` of any row, and to `LABEL_SHARE`
+    of a batch's rows with one label. That tighter bound on each single row would wear the kept
+    classes away, since some rows do look like them.
 
     Attributes:
         weights: (d,) float32, which nobody changes.
         classes: (classes,) marks those to keep.
     """
 
-    UNKNOWN_BELOW = 0.01
+    ROW_SHARE = 0.49
+    LABEL_SHARE = 0.25
 
     weights: Vector
     classes: NDArray[np.bool_]

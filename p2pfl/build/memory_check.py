@@ -52,7 +52,7 @@ def estimate_memory(config: DeviceConfig, learner: Learner, state_dir: Path) -> 
     if config.check_memory and need + teachers > memory.free_bytes:
         log.warning(
             "this node needs about %s more memory, and up to %s to keep absent members' classes, "
-            "but %s leaves %s; free some, or train fewer weights",
+            "but %s leaves %s; free some, or set train.keep_classes=false",
             size_text(need),
             size_text(teachers),
             memory.limit,

@@ -292,6 +292,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     for member in status["members"]:
         if member.get("link"):
             yield f"link       to {member.get('name') or member['node'][:8]}: {member['link']}"
+    yield from (f"absence    {one['text']}" for one in status.get("kept_classes", ()))
     yield from (f"warning    {sentence}" for sentence in status.get("warnings", ()))
     yield from (f"throttled  {sentence}" for sentence in status.get("throttled", ()))
     if status.get("energy_j") is not None:

@@ -69,7 +69,7 @@ def models(state_dir: Path, as_json: bool) -> None:
     `run-1`, `run-2` and so on are the results of the swarm's runs. `sealed` is the newest model
     that the sites have signed, `mean` this node's estimate of the swarm's model, `shared` the last
     mean of all members, `latest` this node's own model, and `best` the best on its own test data.
-    The others are a history that thins out with age.
+    The others are a history that thins out with age, and one that teaches absent members' classes.
     """
     from p2pfl.lan.storage.kept_models import choose_model, list_models, warn_of_damage
 
@@ -106,6 +106,7 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     provenance["at"] = model.provenance.date
     del provenance["clock_at"], provenance["score_history"]
     del provenance["members"], provenance["training_time"]
+    del provenance["teacher"], provenance["kept_classes"]
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
         "id": model.id,

@@ -247,10 +247,9 @@ class NodeConfig(Frozen):
     def may_keep_classes(self) -> bool:
         """Whether training may distil the classes of absent members.
 
-        `momentum = 0` asks for plain steps. A private step must not depend on other records, nor a
-        robust one on what peers claim.
+        A private step must not depend on other records, nor a robust one on what peers claim.
         """
-        return self.train.momentum > 0 and not (self.is_private or self._is_guarded)
+        return self.train.keep_classes and self._allows("keep_classes") and not self.is_private
 
     @property
     def tells_samples(self) -> bool:

@@ -26,6 +26,7 @@ class TrainConfig(WithAuto):
         "steps_max",
         "momentum",
         "drift_correction",
+        "keep_classes",
         "share_schedule",
         "share_moments",
         "weighting",
@@ -59,6 +60,10 @@ class TrainConfig(WithAuto):
         False,
         description="cancel in every step how own data pull away from the swarm. It can speed up a "
         "short run, and ruin a long one. auto: off",
+    )
+    keep_classes: bool = Field(
+        True,
+        description="in gossip, distil the classes of absent members from an earlier model",
     )
     share_schedule: bool = Field(
         True,

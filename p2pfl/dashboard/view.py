@@ -276,6 +276,7 @@ def view(
         **{key: status.get(key) for key in ("label", "classes", "privacy", "weighting")},
         "progress": progress_of(status),
         "warnings": list(status.get("warnings") or ()),
+        "absences": [one["text"] for one in status.get("kept_classes") or ()],
         "throttled": list(status.get("throttled") or ()),
     }
 

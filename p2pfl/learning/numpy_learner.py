@@ -214,9 +214,12 @@ def cross_entropy(scores: Floats, y: Classes) -> Any:
 def distil(error: Floats, y: Classes, scores: Floats, classes: NDArray[np.bool_]) -> None:
     """Turn the gradient of `cross_entropy` into that for a `Teacher` with these scores."""
     odds = np.exp(scores - scores.max(axis=1, keepdims=True))
-    odds /= odds.sum(axis=1, keepdims=True)
-    odds[odds[np.arange(len(y)), y] < Teacher.UNKNOWN_BELOW] /= 2
-    odds *= classes / len(y)
+    odds *= classes / odds.sum(axis=1, keepdims=True)
+    odds[np.arange(len(y)), y] = 0
+    of_row = odds.sum(axis=1)
+    of_label = np.bincount(y, of_row)[y] / np.bincount(y)[y]
+    excess = np.maximum(of_row / Teacher.ROW_SHARE, of_label / Teacher.LABEL_SHARE)
+    odds /= len(y) * np.maximum(excess, 1)[:, None]
     error -= odds
     error[np.arange(len(y)), y] += odds.sum(axis=1)
 

@@ -106,6 +106,10 @@ def unused_by(learner: Learner, config: NodeConfig) -> Iterator[str]:
     """Yield a warning for each key that asks for something that this learner lacks."""
     if learner.plan is None and not learner.is_loop:
         yield from idle_without_epochs(config)
+    cannot_keep = learner.class_rows is None and not (learner.plan or learner.awaits_data)
+    if config.may_keep_classes and cannot_keep:
+        without = "without a classifier whose loss the node computes itself"
+        yield from idle_warnings(config, [("train.keep_classes", without)])
     if config.shares_moments and learner.moments is None:
         without = "without an Adam optimizer of torch" + ", given to join()" * learner.is_loop
         yield from idle_warnings(config, [("train.share_moments", without)])
@@ -120,7 +124,7 @@ def idle_without_epochs(config: NodeConfig) -> Iterator[str]:
 def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]:
     """Yield a warning for each key that concerns only the mixing of whole models."""
     why = "in a run by epochs, whose members add updates instead of mixing models"
-    keys = ["train.momentum train.drift_correction train.share_schedule"]
+    keys = ["train.momentum train.drift_correction train.keep_classes train.share_schedule"]
     keys += [f"gossip.{key}" for key in GossipConfig.model_fields if key != "last_mix_s"]
     if config.preset != "default":
         yield f"the preset does not give {config.preset} {why}"
@@ -150,6 +154,7 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
     in_mode = 'with fault_model = "byzantine"' if is_robust else "with privacy"
     in_use = {
         "drift_correction": config.corrects_drift,
+        "keep_classes": config.may_keep_classes,
         "share_schedule": config.shares_schedule,
         "share_moments": config.shares_moments,
         "weighting": config.weighting,
@@ -186,6 +191,8 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield "train.cycle_target_s", "with train.steps_max = 1"
     if config.stop.cycles and train.rest_s:
         yield "train.rest_s", "with stop.cycles"
+    if config.may_keep_classes and getattr(config, "kept_models_bytes", None) == 0:
+        yield "train.keep_classes", "with kept_models_bytes = 0"
     if not config.status.enabled:
         yield "status.reports_per_message", "with status.enabled = false"
     if not config.seal:

@@ -107,5 +107,8 @@ class Keeping(Protocol):
     def at_risk(self, model: Provenance) -> list[str]:
         """Return the names of the absent members whose data this model may have forgotten."""
 
+    def kept_classes(self) -> list[dict[str, Any]]:
+        """Say whose classes are kept, and since when."""
+
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score that members may read, by kind."""

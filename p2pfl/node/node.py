@@ -446,19 +446,7 @@ class Node:
     ) -> None:
         self.keeper = None
         if models is not None:
-            self.keeper = features.Keeper(
-                me=self.id,
-                config=self.config,
-                store=models,
-                state=self.state,
-                learner=self.learner,
-                peers=self.peers,
-                recorder=self.recorder,
-                clock=self.clock,
-                executor=self._executor,
-                scratch=self.scratch,
-                saved=saved,
-            )
+            self.keeper = features.Keeper(self, models, self._executor, saved)
         self.checkpointer = Checkpointer(
             config=self.config,
             store=store,
@@ -504,7 +492,7 @@ class Node:
         )
         self.trainer = gossip.trainer
         if self.keeper is not None:
-            self.rpc.riders.append(self.keeper.follow_absences(self, saved.provenance))
+            self.rpc.riders.append(self.keeper.follow_absences(self._spawn))
         if not self.learner.has_data:  # it may be the host through which the members of a run meet
             self.incompatible.may_host = True
             relay = features.OnDemand(
@@ -579,6 +567,7 @@ class Node:
             spawn=self._spawn,
         )
         self.responder = Responder(
+            teacher_for=self.keeper.teacher_for if self.keeper else lambda _: None,
             documents=self.documents,
             me=self.id,
             config=self.config,

@@ -160,6 +160,7 @@ def describe(node: Components) -> dict[str, Any]:
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
         "may_have_forgotten": at_risk,
+        "kept_classes": node.keeper.kept_classes() if node.keeper else [],
         "rows": node.learner.samples if node.config.tells_samples else None,
         "refused_reload": refusal or None,
         "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],

@@ -1,231 +1,211 @@
-"""Has the learner keep the classes of absent members, and names those whom it cannot protect.
+"""Has the learner keep the classes of absent members, and says whom that protects.
 
 Cross entropy pushes down every class but the label, so a class is soon lost once those who have
 its rows stop training. Members therefore state roughly how many rows of each class they have. While
-nearly all rows of a class are away, the learner gets a `Teacher`: the swarm's mean from before.
-There is none while all members train.
+nearly all rows of a class are away, the learner distils it from the swarm's mean of before.
 
 The extension `classes` has one byte that says whether its sender is paused, and then two lists with
 a byte for each class: the bit length of its own count, and of the absent members' that it knows.
-The second list serves members that have joined since.
+The second list is for release 0.14. Later ones read the extension `away`, which names each member.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.generations import is_behind
 from p2pfl.core.limits import put_bounded
-from p2pfl.core.parameters import Vector
-from p2pfl.core.results.provenance import DAY_S, KnownMember, Provenance
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.results.seal import Name, pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Packet
-from p2pfl.node.work import frozen_copy
-from p2pfl.ports import Teacher
+from p2pfl.core.wire.fields import count_to, many, packed, parsed, real
+from p2pfl.core.wire.messages import Count, NodeId, Packet
+from p2pfl.errors import WireError
+from p2pfl.node.work import Spawn
+from p2pfl.ports import Checkpoint
+from p2pfl.results import handover
+from p2pfl.support.frozen import frozen
+from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
     from p2pfl.results.shared_model import SharedModel
 
-GIVEN_UP_S = 7 * DAY_S
-"""A day, as for the shared model, would not outlast a weekend."""
+log = logging.getLogger(__name__)
+
 ABSENT_SHARE = 0.75
 """A class is kept while more than this share of its rows is away."""
 _OUTNUMBERED = 2
-"""And only if another has kept so many times its share. Classes that shrink alike do not push each
-other down, and a teacher of them all would replace every label, so that nothing is learnt."""
-_EXTENSION = "classes"
+"""And only if another has kept so many times its share, since classes that shrink alike do not push
+each other down."""
+_CLASSES, _AWAY = "classes", "away"
 _CLASSES_MAX = 1024
-_NEWCOMER_AGE = 0.1
+_STATED_BYTES_MAX = 1 + 2 * _CLASSES_MAX
+_TOLD_MAX = 4
+"""So many absent members fit into any header; more are told in turn."""
 _REPEAT_S = 5.0
-_STALLED_S = 30.0
-"""A member that cannot say that it is paused is away after so long without a step."""
 
 
-@dataclass(slots=True)
-class _Member:
-    """A peer that has trained; `steps_in_copy` was its count when the mean was last copied."""
+@frozen
+class _Absent:
+    node: NodeId
+    name: Name
+    away_s: Annotated[float, real]
+    date: Annotated[int, count_to(34)]
+    stated: Annotated[bytes, packed(_STATED_BYTES_MAX)]
 
-    name: str
-    trained_at: float
-    joined_at: float = -math.inf
-    steps: int = 0
-    steps_in_copy: int = 0
+
+@frozen
+class _Away:
+    run: Count
+    members: Annotated[tuple[_Absent, ...], many(parsed(_Absent), _TOLD_MAX)]
+
+
+_unpack_away = unpacker(_Away)
 
 
 class Absences:
-    """Follows the members of one node's gossip; it is a `Rider`.
+    """Chooses the classes to keep from a node's record of its members; it is a `Rider`."""
 
-    Args:
-        saved: describes the checkpoint that the node starts from.
-    """
-
-    def __init__(self, node: Components, shared: SharedModel, saved: Provenance) -> None:
-        self._node, self._shared = node, shared
-        config, now = node.config, node.clock()
-        self._tells = config.tells_of_absences and config.tells_samples
-        self._may_teach = node.keeps_models and config.may_keep_classes
-        self._members = {one.node: _Member(one.name, now - one.away_s) for one in saved.members}
-        fitting = (one for one in saved.members if one.layout == node.layout.digest)
-        self._stated = {one.node: bytes.fromhex(one.stated) for one in fitting}
-        self._sent: dict[str, tuple[bytes, float]] = {}
-        self._paused_in: dict[str, int] = {}  # by peer, the incarnation that has said so
-        self._run, self._called_at = saved.run, now
+    def __init__(self, node: Components, shared: SharedModel, spawn: Spawn) -> None:
+        self._node, self._shared, self._record = node, shared, shared.record
+        self._tells = node.config.tells_of_absences and node.config.tells_samples
+        self._may_teach = node.keeps_models and node.config.may_keep_classes
+        self._sent: dict[str, tuple[object, float, list[str]]] = {}
+        self._spawn = spawn
+        self._asked_for = -math.inf
         self._levels = b""
-        self._copy: Vector | None = None
-        self._next_copy: Vector | None = None
-        self._copied_at = -math.inf
-        self._teacher: Teacher | None = None
-        self._unprotected: set[str] = set()
-        self._age = node.state.age
+        self._kept: dict[str, list[int]] = {}
+        self._protected: set[str] = set()
+        self._logged: set[str] = set()
 
     def extensions_for(self, peer: str) -> Mapping[str, bytes]:
-        """State the classes when they have changed, and now and then in case that was lost."""
-        if not (self._tells and self._levels):
+        """Tell what has changed, and repeat it now and then in case that was lost."""
+        node, record, now = self._node, self._record, self._node.clock()
+        if not (self._tells and self._levels and node.peers.supports(peer, Capability.ABSENCES)):
             return {}
-        node = self._node
-        data, now = bytes([node.throttle.is_paused]) + self._levels, node.clock()
-        sent, due = self._sent.get(peer, (b"", -math.inf))
-        if (data == sent and now < due) or not node.peers.supports(peer, Capability.ABSENCES):
-            return {}
-        put_bounded(self._sent, peer, (data, now + _REPEAT_S), node.config.limits.max_peers)
-        return {_EXTENSION: data}
+        data, found = bytes([node.throttle.is_paused]) + self._levels, {}
+        news = data, node.peers.incarnation_of(peer), peer in record.here
+        sent, due, untold = self._sent.get(peer, (None, -math.inf, []))
+        if news != sent or now >= due:
+            found[_CLASSES], untold = data, untold or list(self._kept)
+            put_bounded(
+                self._sent, peer, (news, now + _REPEAT_S, untold), node.config.limits.max_peers
+            )
+        if untold and node.peers.supports(peer, Capability.AWAY):
+            told = (self._absent(one, now) for one in untold[:_TOLD_MAX] if one in record.away)
+            found[_AWAY] = pack(_Away(record.run, tuple(told)))
+            del untold[:_TOLD_MAX]
+        return found
+
+    def _absent(self, node: str, now: float) -> _Absent:
+        one = self._record.known[node]
+        return _Absent(node, one.name, now - one.trained_at, max(int(one.date), 0), one.stated)
 
     def on_packet(self, packet: Packet) -> None:
-        """Keep what a member states."""
-        peer, paused_in = packet.sender, self._paused_in
-        if 0 < len(data := packet.extensions.get(_EXTENSION, b"")) <= 1 + 2 * _CLASSES_MAX:
-            put_bounded(self._stated, peer, data, self._node.config.limits.max_peers)
-            if data[0]:
-                put_bounded(paused_in, peer, packet.incarnation, self._node.config.limits.max_peers)
-            elif peer in paused_in:
-                del paused_in[peer]
-        elif peer in paused_in and paused_in[peer] != packet.incarnation:
-            del paused_in[peer]  # its new process may state nothing
+        """Enter what a member states of itself, and of those who are away."""
+        record, extensions = self._record, packet.extensions
+        if 0 < len(data := extensions.get(_CLASSES, b"")) <= _STATED_BYTES_MAX:
+            sender = record.member(packet.sender)
+            sender.stated, sender.paused_in = data, packet.incarnation if data[0] else None
+        elif (known := record.known.get(packet.sender)) and known.paused_in != packet.incarnation:
+            known.paused_in = None  # its new process may state nothing
+        if _AWAY in extensions and self._node.config.fault_model != "byzantine":
+            with suppress(WireError):
+                told, now = _unpack_away(extensions[_AWAY]), self._node.clock()
+                for one in told.members if told.run == record.run else ():
+                    record.on_told(one.node, one.name, now - one.away_s, one.date, one.stated)
 
     async def before_update(self) -> None:
         """Choose the teacher of the next cycles; the learner must be between two."""
-        node, away = self._node, self._call_roll()
-        own = node.learner.class_rows
-        self._unprotected = away
+        node, record, own = self._node, self._record, self._node.learner.class_rows
         if own is None or not self._may_teach:
             return
         node.state.staleness.keeps_classes = True
-        here = self._members.keys() - away
-        of_here, of_away = self._rows(here, own.size), self._rows(away, own.size)
-        present, absent = own + of_here[:, 0].sum(axis=0), of_away[:, 0].sum(axis=0)
+        away = sorted(record.away)
+        of_away = self._rows(away, own.size)[:, 0]
+        present = own + self._rows(record.present, own.size)[:, 0].sum(axis=0)
+        absent = of_away.sum(axis=0)
         if own.size <= _CLASSES_MAX:
             self._levels = np.frexp(np.append(own, absent))[1].astype(np.uint8).tobytes()
-        absent = np.maximum(absent, of_here[:, 1].max(axis=0, initial=0))
+        older = (one for one in record.present if self._is_of_0_14(one))
+        absent = np.maximum(absent, self._rows(older, own.size)[:, 1].max(axis=0, initial=0))
         classes = absent > ABSENT_SHARE * (absent + present)
         remaining = present / np.maximum(absent + present, 1)
         classes &= _OUTNUMBERED * remaining <= remaining.max()
-        if len(of_away) < len(away):  # such a member may have any class that is not known here
+        if not of_away.any(axis=1).all():  # such a member may have any class that is not known here
             classes |= present == 0
-        elif len(of_here) == len(here) or not classes.any():
-            self._unprotected = set()
-        await self._teach(classes)
-        if (own <= (1 - ABSENT_SHARE) * (absent + present)).any():
-            await self._renew_copy(here, is_whole=not away)
-        else:  # no departure would call for a teacher
-            self._copy = self._next_copy = None
+        self._note(dict(zip(away, of_away > 0, strict=True)), classes)
+        may_need_one = bool((own <= (1 - ABSENT_SHARE) * (absent + present)).any())
+        node.learner.keep_classes(await self._shared.teacher_of(classes, may_need_one=may_need_one))
+        stand_in, may_ask = self._shared.stand_in, self._tells and not node.throttle.plan
+        if stand_in is not None and stand_in.provenance.at != self._asked_for and may_ask:
+            self._asked_for = stand_in.provenance.at
+            self._spawn(handover.fetch_teacher(node, self._shared, stand_in), name="teacher")
 
-    def _call_roll(self) -> set[str]:
-        """Return the members that do not train at present, and are not given up."""
-        node, members, now = self._node, self._members, self._node.clock()
-        reached, training = node.peers.unsuspected(), self._shared.contributors.training
-        if self._run != self._shared.run_number:  # whoever has withdrawn is no member of the next
-            self._run = self._shared.run_number
-            members.clear()
-        # after a rest, a peer has until this node's second cycle to take a step
-        stalled_before, self._called_at = self._called_at - _STALLED_S, now
-        for peer in self._shared.observed:
-            known = members.get(peer.node)
-            if known is None and peer.node in training:
-                known = _Member(peer.name, now, joined_at=now)
-                put_bounded(members, peer.node, known, node.config.limits.max_peers)
-            if known is not None and peer.node in reached and peer.steps != known.steps:
-                known.name, known.steps, known.trained_at = peer.name, peer.steps, now
-        away = members.keys() - reached
-        for one in members.keys() & reached:
-            is_stalled = one not in training and members[one].trained_at < stalled_before
-            if one in self._paused_in or (is_stalled and not self._stated.get(one)):
-                away.add(one)
-        if not away:
-            return away
-        joined_at = {known.name: known.joined_at for known in members.values()}
-        for one in away:
-            known = members[one]
-            # a device that has lost its state returns under its name
-            is_replaced = one not in reached and joined_at[known.name] > known.trained_at
-            if is_replaced or now - known.trained_at > GIVEN_UP_S or node.trust.is_banned(one):
-                del members[one]
-        return away & members.keys()
+    def teacher_for(self, request: bytes) -> Checkpoint | None:
+        """Answer a peer that asks for the teacher; that would reveal withheld classes."""
+        age = self._node.state.age
+        return handover.teacher_for(request, self._shared, age) if self._tells else None
+
+    def _is_of_0_14(self, peer: str) -> bool:
+        return peer in self._record.here and not self._node.peers.supports(peer, Capability.AWAY)
 
     def _rows(self, members: Iterable[str], classes: int) -> NDArray[np.float64]:
-        """Return both lists of those members that have stated them, as (n, 2, classes) rows."""
-        stated = (self._stated.get(one, b"")[1:] for one in sorted(members))
-        levels = np.frombuffer(b"".join(one for one in stated if len(one) == 2 * classes), np.uint8)
-        return np.floor(0.75 * 2.0 ** levels.astype(float)).reshape(-1, 2, classes)
+        """Return both lists of these members as (n, 2, classes) rows; 0 where none are stated."""
+        stated, none = (self._record.known[one].stated[1:] for one in members), bytes(2 * classes)
+        levels = b"".join(one if len(one) == len(none) else none for one in stated)
+        rows = np.floor(0.75 * 2.0 ** np.frombuffer(levels, np.uint8).astype(float))
+        return rows.reshape(-1, 2, classes)
 
-    async def _teach(self, classes: NDArray[np.bool_]) -> None:
-        before, teacher = self._teacher, None
-        age_before, self._age = self._age, self._node.state.age
-        if is_replaced := is_behind(age_before, self._age, _NEWCOMER_AGE):
-            self._copy = self._next_copy = None
-        if before and classes.any() and not (is_replaced or (classes & ~before.classes).any()):
-            teacher = Teacher(before.weights, classes)
-        elif classes.any():  # an earlier teacher may not know the further classes
-            teacher = Teacher(await self._mean() if self._copy is None else self._copy, classes)
-        if teacher is not before:
-            self._teacher = teacher
-            self._node.learner.keep_classes(teacher)
+    # --- what the operator sees -------------------------------------------------------------------
 
-    async def _renew_copy(self, here: set[str], *, is_whole: bool) -> None:
-        """Keep a mean from before any of these has left, which is noticed only seconds later.
+    def _note(self, away: Mapping[str, NDArray[np.bool_]], kept: NDArray[np.bool_]) -> None:
+        """Take the classes that each absent member has stated, and log each absence once."""
+        self._protected = {one for one, has in away.items() if has.any() and kept[has].all()}
+        if self._node.layout.trained_size < self._node.layout.size:
+            self._protected = set()  # running statistics shift to the data of those who stay
+        of_each = {one: kept & has if has.any() else kept for one, has in away.items()}
+        self._kept = {
+            one: np.flatnonzero(has).tolist() for one, has in of_each.items() if has.any()
+        }
+        self._logged &= away.keys()
+        for one in self._surely_away(self._kept.keys() - self._logged):
+            self._logged.add(one)
+            log.warning("%s", self._described(one)["text"])
 
-        A copy is known to be that once each has trained on, and has itself been heard since.
-        """
-        members, shared, now = self._members, self._shared, self._node.clock()
-        for one in here:
-            if members[one].steps == members[one].steps_in_copy:
-                return
-        if any(self._node.peers.heard_at(one, now) <= self._copied_at for one in here):
-            return
-        for one in here:
-            members[one].steps_in_copy = members[one].steps
-        self._copy, self._next_copy, self._copied_at = self._next_copy, None, now
-        if shared.model is not None and is_whole and shared.latest().is_shared:
-            self._next_copy = shared.model.weights
-        elif here:
-            self._next_copy = await self._mean()
+    def _surely_away(self, members: Iterable[str]) -> list[str]:
+        """Leave out the suspects, who may yet refute."""
+        peers, away = self._node.peers, sorted(self._record.away.intersection(members))
+        return [one for one in away if peers.is_alive(one) or not peers.is_member(one)]
 
-    async def _mean(self) -> Vector:
-        return await frozen_copy(self._shared.present(), self._node.scratch)
+    def _described(self, node: str) -> dict[str, Any]:
+        one = self._record.known[node]
+        since = datetime.fromtimestamp(max(int(one.date), 0), UTC)
+        whose = f"of {one.name}" if one.stated else f"that {one.name} may have"
+        return {
+            "node": node,
+            "name": one.name,
+            "since": since.isoformat(),
+            # members read the status, and kept classes are ones that this node lacks
+            "classes": self._kept[node] if self._tells else None,
+            "text": f"keeping classes {one_line(whose)}, away since {since:%Y-%m-%d %H:%M} UTC; "
+            "train.keep_classes = false stops that",
+        }
+
+    def kept_classes(self) -> list[dict[str, Any]]:
+        """Say whose classes are kept, and since when."""
+        return [self._described(one) for one in self._surely_away(self._kept)]
 
     def at_risk(self, model: Provenance) -> list[str]:
-        """Return the names of the absent members whose data this model may have forgotten."""
-        members, peers = self._members, self._node.peers
-        names = {
-            members[one].name
-            for one in self._unprotected
-            if peers.is_alive(one) or not peers.is_member(one)  # a suspect may yet refute
-            if model.has_drifted or one not in model.contributors
-        }
-        # a device that has lost its state returns under its name
-        return sorted(names - {members[one].name for one in members.keys() - self._unprotected})
-
-    def saved(self) -> tuple[KnownMember, ...]:
-        """Return what a restart must know; the saved mean is its teacher."""
-        now, layout, stated = self._node.clock(), self._node.layout.digest, self._stated
-        return tuple(
-            KnownMember(one, known.name, now - known.trained_at, layout, stated.get(one, b"").hex())
-            for one, known in self._members.items()
-            if self._run == self._shared.run_number
-        )
+        """Name those without whom this model has trained on, unless all their classes are kept."""
+        away = self._surely_away(self._record.away - self._protected)
+        missed = (one for one in away if model.has_drifted or one not in model.contributors)
+        return sorted({self._record.known[one].name for one in missed})

@@ -1,7 +1,24 @@
-"""Keeps models besides the latest, and hands out the one that `Listing.choose` names.
+"""Keeps a node's models, and hands out the one that users get.
 
-They are the sealed ones (`result_store.py`), the last shared one (`shared_model.py`), the best, and
-a history. Only `absences.py` has an effect on the training.
+These are all the models that a node holds in gossip:
+
+    latest     its own weights, which train and mix (`core/exchange/replica.py`)
+    mean       its estimate of the mean of all members' weights (the same file)
+    shared     the mean from when all members last trained together (`shared_model.py`)
+    teacher    a mean from before a member left, and two later ones that may follow it (the same)
+    sealed     the last model that all sites have signed (`result_store.py`)
+    proposed   those that the sites are about to sign (`copies.py`)
+    best       the best on its test data, on the disk
+    history    earlier ones, and the result of each run, on the disk
+    good       the last sound weights, in case training diverges (`node/training/rollback.py`)
+
+Cycles, exchanges and the update rule also have working vectors, which `node/memory.py` counts.
+
+While a member is away (`rules/members.py`), a running node serves `shared`. It returns to `mean`
+once that has learnt from new data or is plainly better (`choose` in `core/results/provenance.py`).
+It also does when it stops waiting: after a day, if the member is excluded or has hardly trained, or
+if the devices sleep in turn. The teacher is never served. It keeps the member's classes in `mean`,
+and the status names the member if that does not cover all of them (`absences.py`).
 """
 
 from __future__ import annotations
@@ -13,11 +30,8 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import dropwhile
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.config import NodeConfig
-from p2pfl.core.exchange import GossipState
-from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.listing import Listing, Unsealed, model_id
@@ -32,10 +46,9 @@ from p2pfl.core.results.provenance import (
     Score,
     is_negligible,
 )
-from p2pfl.node.recorder import Recorder
 from p2pfl.node.result import Result
-from p2pfl.node.work import frozen_copy
-from p2pfl.ports import Checkpoint, Clock, Evaluation, Executor, Learner, ModelStore, Scratch
+from p2pfl.node.work import Spawn, frozen_copy
+from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore
 from p2pfl.results.absences import Absences
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
@@ -57,7 +70,6 @@ class Keeper:
     """Decides which models of a node are kept, and watches its score.
 
     Args:
-        me: this node's id.
         saved: the checkpoint that the node starts from.
 
     Attributes:
@@ -67,59 +79,21 @@ class Keeper:
     """
 
     def __init__(
-        self,
-        *,
-        me: str,
-        config: NodeConfig,
-        store: ModelStore,
-        state: GossipState,
-        learner: Learner,
-        peers: PeerTable,
-        recorder: Recorder,
-        clock: Clock,
-        executor: Executor,
-        scratch: Scratch,
-        saved: Checkpoint,
+        self, node: Components, store: ModelStore, executor: Executor, saved: Checkpoint
     ) -> None:
         self.watch = ScoreWatch()
-        self._config = config
+        self._node = node
         self._store = store
-        self._state = state
-        self._learner = learner
-        self._me = me
-        self._peers = peers
-        self._recorder = recorder
-        self._clock = clock
+        self._state = node.state
         self._executor = executor
-        self._scratch = scratch
-        self._writer = ModelWriter(
-            config=config,
-            store=store,
-            model_bytes=state.x.nbytes,
-            recorder=recorder,
-            clock=clock,
-            executor=executor,
-        )
+        self._writer = ModelWriter(node, store, executor)
         shared, self._best = store.earlier(saved)
-        self.results = ResultStore(
-            config=config,
-            store=store,
-            writer=self._writer,
-            state=state,
-            learner=learner,
-            scratch=scratch,
-        )
+        self.results = ResultStore(node, store, self._writer)
         self.shared = SharedModel(
-            me=me,
-            config=config,
+            node,
             store=store,
             results=self.results,
             writer=self._writer,
-            state=state,
-            learner=learner,
-            peers=peers,
-            clock=clock,
-            scratch=scratch,
             saved=saved,
             model=shared,
             on_new_company=self._make_history_due,
@@ -128,9 +102,9 @@ class Keeper:
         self._listed: tuple[Provenance, Listing] | None = None
         self._absences: Absences | None = None
         self._told_idle: set[str] = set()
-        self._history_age = state.age
-        self._started_at = clock()
-        self._history_due = clock() + config.checkpoint_every_s
+        self._history_age = node.state.age
+        self._started_at = node.clock()
+        self._history_due = node.clock() + node.config.checkpoint_every_s
 
     # --- the result -------------------------------------------------------------------------------
 
@@ -170,7 +144,7 @@ class Keeper:
         """
         if self.shared.idle() and self._state.robust is None:
             result = self.choose(sealed=False)
-            if result.name == SHARED and result.provenance.run == self.shared.run_number:
+            if result.name == SHARED and result.provenance.run == self.shared.record.run:
                 return result
         latest = self.latest() if mean_has_all else self.latest().of_model(LATEST)
         choice = Listing([]).choose(Unsealed(latest))
@@ -219,7 +193,9 @@ class Keeper:
         """As `model`, for a node that runs: the weights stay as they are, and nothing blocks."""
         if self._is_present(name):
             mean = self.model(name)
-            return mean and replace(mean, weights=await frozen_copy(mean.weights, self._scratch))
+            return mean and replace(
+                mean, weights=await frozen_copy(mean.weights, self._node.scratch)
+            )
         return self._in_memory(name) or await self._executor(self._store.load, name)
 
     def kept_at(self, name: str) -> float | None:
@@ -279,7 +255,7 @@ class Keeper:
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
     ) -> tuple[Evaluation, int, str] | None:
         """Return the evaluation, age and name of a kept model that is the result, but for seals."""
-        if not self.has(SHARED) or self._learner.has_private or self.latest().is_shared:
+        if not self.has(SHARED) or self._node.learner.has_private or self.latest().is_shared:
             return None
         shared = self.shared.model  # the choice may depend on its score
         if shared is not None and self._evaluation_of(SHARED, shared.provenance) is None:
@@ -305,21 +281,25 @@ class Keeper:
 
     def _warn(self, score: Score, found: Evaluation, age: int) -> None:
         known = set(self.watch.warnings)
-        changes = self.shared.contributors.changes
-        self.watch.record(score, found.chance, age, changes, self._clock(), found.narrow_accuracy)
+        changes = self.shared.record.changes
+        self.watch.record(
+            score, found.chance, age, changes, self._node.clock(), found.narrow_accuracy
+        )
         for kind, text in self.watch.warnings.items():
             if kind not in known:
                 log.warning("%s", text)
                 if not score.is_private:
-                    self._recorder.notice(kind, text)
+                    self._node.recorder.notice(kind, text)
 
     def _tell_of_idle(self) -> None:
         """Say once why the result stands still, although a member is here and takes steps."""
-        untold = self._state.rule.schedule.out_of_step(self._me) - self._told_idle
+        untold = self._state.rule.schedule.out_of_step(self._node.id) - self._told_idle
         if not (untold and self.latest().has_drifted and self.choose(sealed=False).name == SHARED):
             return
         self._told_idle |= untold
-        names = {peer.node: peer.name for peer in self._peers.peers()} | {self._me: "this node"}
+        names = {peer.node: peer.name for peer in self._node.peers.peers()} | {
+            self._node.id: "this node"
+        }
         log.warning(
             "the learning rate of %s has fallen far below the others', so the result stays the "
             "model from before; start the schedules together, and give them the same duration",
@@ -328,7 +308,7 @@ class Keeper:
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score by kind; none if the test data are private."""
-        return {} if self._config.hides_test_results else dict(self.watch.warnings)
+        return {} if self._node.config.hides_test_results else dict(self.watch.warnings)
 
     # --- writing ----------------------------------------------------------------------------------
 
@@ -342,18 +322,28 @@ class Keeper:
 
     async def before_update(self) -> None:
         """Look at the model before the node adds an update of its own."""
-        if await self.shared.before_update() and self._absences and not self.shared.has_common_end:
-            await self._absences.before_update()
+        if await self.shared.before_update() and (absences := self._absences_in_gossip()):
+            await absences.before_update()
 
-    def follow_absences(self, node: Components, saved: Provenance) -> Absences:
+    def follow_absences(self, spawn: Spawn) -> Absences:
         """Begin to keep the classes of absent members, as a node does in gossip."""
-        self._absences = Absences(node, self.shared, saved)
+        self._absences = Absences(self._node, self.shared, spawn)
         return self._absences
 
     def at_risk(self, model: Provenance) -> list[str]:
         """Return the names of the absent members whose data this model may have forgotten."""
-        absences = None if self.shared.has_common_end else self._absences
-        return absences.at_risk(model) if absences else []
+        return absences.at_risk(model) if (absences := self._absences_in_gossip()) else []
+
+    def kept_classes(self) -> list[dict[str, Any]]:
+        """Say whose classes are kept, and since when."""
+        return absences.kept_classes() if (absences := self._absences_in_gossip()) else []
+
+    def teacher_for(self, request: bytes) -> Checkpoint | None:
+        """Return the teacher that a peer asks for, if this node may give it."""
+        return absences.teacher_for(request) if (absences := self._absences_in_gossip()) else None
+
+    def _absences_in_gossip(self) -> Absences | None:
+        return None if self.shared.has_common_end else self._absences
 
     async def before_checkpoint(self) -> Provenance:
         """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
@@ -362,14 +352,15 @@ class Keeper:
         latest = self.latest()
         if not latest.is_shared:
             await self.shared.write()
-        return replace(latest, members=self._absences.saved()) if self._absences else latest
+        return await self.shared.with_absences(latest) if self._absences_in_gossip() else latest
 
     async def flush(self) -> None:
         """Write all that waits in memory."""
+        await self.shared.write_teacher()
         await self._writer.write_pending(at_once=True)
 
     async def _write_due(self) -> None:
-        now = self._clock()
+        now = self._node.clock()
         if self._writer.may_write(SHARED) and not self.latest().is_shared:
             await self.shared.write()
         is_due = now >= self._history_due and self._state.age != self._history_age
@@ -378,11 +369,11 @@ class Keeper:
         await self._writer.write_pending()
 
     def _make_history_due(self) -> None:
-        self._history_due = self._clock()
+        self._history_due = self._node.clock()
 
     async def _take_history(self, now: float) -> None:
         pause_s = max(
-            (now - self._started_at) / _HISTORY_PER_UPTIME, self._config.checkpoint_every_s
+            (now - self._started_at) / _HISTORY_PER_UPTIME, self._node.config.checkpoint_every_s
         )
         self._history_due = now + min(pause_s, _HISTORY_PAUSE_MAX_S)
         self._history_age = self._state.age

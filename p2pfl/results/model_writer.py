@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
-from p2pfl.config import NodeConfig
 from p2pfl.core.durations import CostPause
 from p2pfl.core.results.provenance import HISTORY, SHARED
-from p2pfl.node.recorder import Recorder
-from p2pfl.ports import Checkpoint, Clock, Executor, ModelStore
+from p2pfl.ports import Checkpoint, Executor, ModelStore
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 log = logging.getLogger(__name__)
 
@@ -30,26 +32,18 @@ class ModelWriter:
         errors: why the latest write has failed, by that reason.
     """
 
-    def __init__(
-        self,
-        *,
-        config: NodeConfig,
-        store: ModelStore,
-        model_bytes: int,
-        recorder: Recorder,
-        clock: Clock,
-        executor: Executor,
-    ) -> None:
+    def __init__(self, node: Components, store: ModelStore, executor: Executor) -> None:
+        config, model_bytes = node.config, node.state.x.nbytes
         self.pending: dict[str, Checkpoint] = {}
         self.errors: dict[str, OSError] = {}
         self._config = config
         self._store = store
-        self._recorder = recorder
-        self._clock = clock
+        self._recorder = node.recorder
+        self._clock = node.clock
         self._executor = executor
         self._tokens_per_s = _WEAR_SHARE * config.checkpoint_bytes_per_day / _DAY_S / model_bytes
         self._tokens = _BURST_MODELS
-        self._refilled_at = clock()
+        self._refilled_at = node.clock()
         self._history_pause = CostPause(1 / _HISTORY_TIME_SHARE)
         self._written_at: dict[str, float] = {}
 

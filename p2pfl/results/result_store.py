@@ -7,16 +7,18 @@ import logging
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
-from p2pfl.config import NodeConfig
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance, Score, Sealed
 from p2pfl.core.results.seal import Seal
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.work import copying
-from p2pfl.ports import Checkpoint, Evaluation, Learner, ModelStore, Scratch
+from p2pfl.ports import Checkpoint, Evaluation, ModelStore, Scratch
 from p2pfl.results.model_writer import ModelWriter
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 log = logging.getLogger(__name__)
 
@@ -30,21 +32,12 @@ class ResultStore:
         score_history: returns the `Provenance.score_history` of the node's present run.
     """
 
-    def __init__(
-        self,
-        *,
-        config: NodeConfig,
-        store: ModelStore,
-        writer: ModelWriter,
-        state: GossipState,
-        learner: Learner,
-        scratch: Scratch,
-    ) -> None:
-        self._config = config
+    def __init__(self, node: Components, store: ModelStore, writer: ModelWriter) -> None:
+        self._config = node.config
         self._store = store
         self._writer = writer
-        self._state = state
-        self._learner = learner
+        self._state = node.state
+        self._learner = node.learner
         self.score_history: Callable[[], str] = lambda: ""
         self.sealed: Checkpoint | None = None
         try:
@@ -54,7 +47,7 @@ class ResultStore:
         except ConfigError:
             pass  # it has none yet
         if self.sealed is not None:
-            self.sealed = in_scratch(self.sealed, scratch)
+            self.sealed = in_scratch(self.sealed, node.scratch)
 
     def now(self) -> float:
         """Return the Unix seconds by which stored models are ordered."""

@@ -79,7 +79,7 @@ class SealedRun:
             finished=finished,
             has_outgrown_seal=keeper.has_outgrown_seal,
             to_seal=keeper.to_seal,
-            on_run=keeper.shared.on_run,
+            record=keeper.shared.record,
             credit=credit,
             differs=node.rpc.has_other_settings,
             callers=node.puller.callers,

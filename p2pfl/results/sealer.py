@@ -37,6 +37,7 @@ from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules import wording
 from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.members import MemberRecord
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import Planned, Sealing, Situation, Terms
@@ -67,7 +68,7 @@ class Sealer:
         finished: returns why the node has nothing more to learn; empty if it has.
         has_outgrown_seal: returns whether its sealed model is from before most of the learning.
         to_seal: see `Keeper.to_seal`.
-        on_run: is told the number of the run, for the provenance of the models that are kept.
+        record: knows who is excluded, and is told the number of the run.
         credit: knows who has trained the node's weights.
         differs: returns whether a member's model has other settings, and so cannot mix.
         callers: returns the ids of the nodes that have called with another model.
@@ -97,7 +98,7 @@ class Sealer:
     finished: Callable[[], str]
     has_outgrown_seal: Callable[[], bool]
     to_seal: Callable[[bool], Result]
-    on_run: Callable[[int], None]
+    record: MemberRecord
     credit: Credit
     differs: Callable[[str], bool]
     callers: Callable[[], Collection[str]]
@@ -150,6 +151,7 @@ class Sealer:
             run=first.run,
             wait_s=60 * max(config.stop.wait_minutes, least_minutes),
             names=tuple(map(printable, config.stop.sites)),
+            is_excluded=self.record.is_excluded,
             is_costly=learner.layout.size > LARGE_VALUES,
         )
         result_at = self.results.sealed.provenance.date if self.results.sealed else math.inf
@@ -324,7 +326,7 @@ class Sealer:
 
     def _follow_run(self) -> None:
         run = self.sealing.ledger.own.run
-        self.on_run(run)
+        self.record.on_run(run)
         self.credit.enter_run(run)
 
     def _situation(self) -> Situation:

@@ -1,41 +1,53 @@
-"""Keeps a copy of the swarm's mean from the time when all its members last trained.
+"""Owns the swarm's model from before members left, which is served or teaches.
 
-Members that train on without the others forget what only those knew, and so does their mean. Where
-nothing is sealed, as among loops that gossip, this copy is then the result.
+Members that train on without the others forget what only those knew, and so does their mean.
 
-The members' counts of steps say when all have trained (`rules/contributors.py`). The copy reaches
-the disk when the swarm parts; until then the checkpoints hold a shared mean themselves. Nothing
-here changes the model.
+The *shared* model is the mean from when all last trained together (`rules/contributors.py`). It
+reaches the disk when the swarm parts; until then the checkpoints hold a shared mean themselves.
+
+The *teacher* of kept classes is a shared model too, unless somebody was already away: it must then
+know what the rest have learnt since. A silent departure is noticed only seconds later, so a copy
+may teach only once all who are present have trained on. The teacher outlasts a restart. After a
+catch-up or a restore, the new weights stand in for it, until a peer gives its own
+(`handover.py`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import numpy as np
+from numpy.typing import NDArray
 
-from p2pfl.config import NodeConfig
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import is_behind
-from p2pfl.core.membership.peer_table import Peer, PeerTable
+from p2pfl.core.membership.peer_table import Peer
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import (
     DAY_S,
     HISTORY,
     LATEST,
     MEAN,
     SHARED,
+    TEACHER,
     Provenance,
     is_negligible,
 )
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.work import frozen_copy
-from p2pfl.ports import Checkpoint, Clock, Evaluation, Learner, ModelStore, Scratch
+from p2pfl.ports import Checkpoint, Evaluation, ModelStore, Teacher
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore, in_scratch
 from p2pfl.results.rules.contributors import Contributors
+from p2pfl.results.rules.members import MemberRecord
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
 
 TICK_S = 0.5
 _SCAN_GAP_S = 0.01
@@ -53,7 +65,6 @@ class SharedModel:
     which the next copy usually ends before the system has written it.
 
     Args:
-        me: this node's id.
         saved: the checkpoint that the node starts from.
         model: the shared model from before a restart.
         on_new_company: called after a copy if the disk does not know yet of those who trained it.
@@ -61,53 +72,47 @@ class SharedModel:
     Attributes:
         model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
-        contributors: follows which members train.
-        observed: the peers as they were last seen.
+        record, contributors: who trains or is away, and for whom the shared model waits.
+        kept_classes: those that the teacher keeps.
+        stand_in: the teacher, while it is from after the departure and a peer may have a better.
         has_untrained_data: this node has got new data, and has taken no step on them yet.
         scores: the newest of the mean and of the latest model, by those names.
-        run_number: goes into the provenance of the node's models.
     """
 
     def __init__(
         self,
+        node: Components,
         *,
-        me: str,
-        config: NodeConfig,
         store: ModelStore,
         results: ResultStore,
         writer: ModelWriter,
-        state: GossipState,
-        learner: Learner,
-        peers: PeerTable,
-        clock: Clock,
-        scratch: Scratch,
         saved: Checkpoint,
         model: Checkpoint | None,
         on_new_company: Callable[[], None],
     ) -> None:
-        self._me = me
-        self._config = config
+        state, clock = node.state, node.clock
+        self._node = node
         self._store = store
         self._results = results
         self._writer = writer
         self._state = state
-        self._learner = learner
+        self._learner = node.learner
         self.has_common_end = False  # set by a mode in which all members end with one model
-        self._peers = peers
+        self._peers = node.peers
         self._clock = clock
-        self._scratch = scratch
         self._on_new_company = on_new_company
         if not store.is_enabled and saved.provenance.contributors:
             model = _without_weights(saved.provenance)
-        self.model = model and in_scratch(model, scratch)
-        self.observed: list[Peer] = []
+        self.model = model and in_scratch(model, node.scratch)
         self.outdated: Provenance | None = None
         last = model.provenance.contributors if model else {}
-        self.contributors = Contributors(me, last, peers, clock())
+        limit = node.config.limits.max_peers
+        self.record = MemberRecord(node.id, node.peers, node.trust.is_banned, limit, clock())
+        self.record.restore(saved.provenance, node.layout.digest, clock())
+        self.contributors = Contributors(self.record, last)
         before = saved.provenance
         score = before.score and replace(before.score, is_exact=False)
         self.scores = {LATEST: before.own_score, before.present: score}
-        self.run_number = saved.provenance.run
         state.new_data_age = min(before.new_data_age, state.age)
         self.has_untrained_data = before.data_mark not in ("", self._data_mark())
         self._unmixed_since: int | None = None
@@ -116,20 +121,24 @@ class SharedModel:
         self._late_updates = 0
         self._mixes_at_copy = state.mixes
         self._whole_at = math.inf
-        self._observed_age = state.age
+        self._lineage, self._observed_age = state.lineage, state.age
+        self._lineage_of_model = self._lineage_of_teacher = state.lineage
         self._age_with_all = -1
         self._updated_at = clock()
-        self._scan_due = -math.inf
+        self._scan_due = self._copied_at = self._replaced_at = -math.inf
+        self.stand_in: Checkpoint | None = None
+        self._teacher: Checkpoint | None = None
+        self._confirmed: Checkpoint | None = None
+        self._unconfirmed: Checkpoint | None = None
+        self.kept_classes, self._written_teacher = before.kept_classes, before.teacher
+        if before.teacher and store.is_enabled and node.config.may_keep_classes:
+            self._load_teacher(before.teacher)
 
     def _data_mark(self) -> str:
         learner = self._learner
         if learner.budget is not None or learner.is_loop:
             return ""
         return f"{learner.samples} {learner.data_digest[:_DIGEST_DIGITS]}"
-
-    def on_run(self, number: int) -> None:
-        """Take the number of the run that the node is in."""
-        self.run_number = number
 
     def described(self) -> Provenance | None:
         """Describe the shared model, if there is one."""
@@ -154,7 +163,7 @@ class SharedModel:
             self._date_new_data()
         await self._give_up_if_outdated()
         if is_due := self._learner.is_loop or now >= self._scan_due:
-            self._scan_due = now + min(_SCAN_GAP_S * self.contributors.known, TICK_S)
+            self._scan_due = now + min(_SCAN_GAP_S * len(self.record.known), TICK_S)
             await self.copy_if_shared()
         return is_due
 
@@ -208,7 +217,7 @@ class SharedModel:
             self._steps_apart(),
             self.scores.get(MEAN if has_mean else LATEST),
             clock_at=self._results.today(),
-            run=self.run_number,
+            run=self.record.run,
             has_mean=has_mean,
             new_data_age=self._state.new_data_age,
             data_mark=self._data_mark(),
@@ -218,7 +227,7 @@ class SharedModel:
 
     def _has_mean(self) -> bool:
         is_shared = self.model is not None and not self._steps_apart()
-        is_in_company = is_shared or self.contributors.has_company
+        is_in_company = is_shared or self.record.has_company
         return is_in_company and self._state.mean.is_current(self._state.age)
 
     def _steps_apart(self) -> int:
@@ -235,32 +244,39 @@ class SharedModel:
     def idle(self) -> set[str]:
         """Return the members whose learning rate is too low for their steps to count."""
         schedule = self._state.rule.schedule
-        return {*schedule.idle_peers, *([self._me] if schedule.is_idle else [])}
+        return {*schedule.idle_peers, *([self._node.id] if schedule.is_idle else [])}
 
     def observe(self) -> None:
         """Note who is here and who has trained, and give up waiting for those who stay away."""
         now = self._clock()
         age = self._state.age
-        own = Peer(self._me, self._config.name, self._state.own_steps, is_member=True)
-        self.observed = self._peers.peers()
-        members = [own, *self.observed]
-        contributors = self.contributors
+        own = Peer(self._node.id, self._node.config.name, self._state.own_steps, is_member=True)
+        record, contributors, idle = self.record, self.contributors, self.idle()
         # the last update, its exchange and a peer's goodbye can all fall between two observations
         were_training = contributors.are_training
-        has_joined = contributors.observe(members, now, self.idle())
+        advances = record.observe([own, *self._peers.peers()], now, self._results.today(), idle)
+        contributors.observe(advances, now, idle)
         if were_training or contributors.are_training:
             self._age_with_all = age
         shared = self.model
-        if shared is not None and has_joined and self._is_unwritten():
+        if shared is not None and record.has_grown and self._is_unwritten():
             self.add_to_history()  # the newcomer may spoil the model
         if shared is not None and self.contributors.last:
-            is_replaced = is_behind(self._observed_age, age, _CATCH_UP_SHARE)
+            is_replaced = self._lineage != self._state.lineage
+            was_newcomer = is_replaced and is_behind(self._observed_age, age, _CATCH_UP_SHARE)
             is_outgrown = not contributors.are_training and is_negligible(
                 shared.provenance, self.latest(), contributors.missing
             )
-            if is_replaced or is_outgrown or self._is_overdue(shared):
+            if was_newcomer or is_outgrown or self._is_overdue(shared):
                 contributors.regroup()
-        self._observed_age = age
+        if shared is not None and self._are_excluded(shared.provenance.contributors):
+            self.model = None  # a node that is left alone would never replace it
+            contributors.regroup()
+        self._lineage, self._observed_age = self._state.lineage, age
+
+    def _are_excluded(self, members: Collection[str]) -> bool:
+        others = (node for node in members if node != self._node.id)
+        return len(members) > 1 and all(map(self.record.is_excluded, others))
 
     async def copy_if_shared(self) -> None:
         """Copy the mean if the swarm has trained together since the last copy.
@@ -284,16 +300,16 @@ class SharedModel:
 
     async def _copy(self) -> None:
         state = self._state
-        before = self.model
+        before, lineage = self.model, state.lineage
         provenance = replace(
             self.latest().of_model(MEAN), contributors=self.contributors.last, steps_apart=0
         )
         if self._store.is_enabled:
-            weights = await frozen_copy(state.swarm_model(), self._scratch)
+            weights = await frozen_copy(state.swarm_model(), self._node.scratch)
             self.model = self._results.model(weights, provenance)
         else:
             self.model = _without_weights(provenance)
-        self._is_together = True
+        self._is_together, self._lineage_of_model = True, lineage
         if before is None or self._is_written:  # no model of these contributors is on the disk
             self._on_new_company()
         self._is_written = False
@@ -314,6 +330,90 @@ class SharedModel:
             return
         if await self._writer.write(shared, SHARED) and shared is self.model:
             self._is_written = True
+
+    # --- the teacher ------------------------------------------------------------------------------
+
+    async def teacher_of(self, kept: NDArray[np.bool_], *, may_need_one: bool) -> Teacher | None:
+        """Return the teacher of these classes, if there are any; call it between two cycles.
+
+        Args:
+            may_need_one: a departure could call for a teacher, so copies are to be kept ready.
+        """
+        if self._lineage_of_teacher != self._state.lineage:
+            self._lineage_of_teacher, self._replaced_at = self._state.lineage, self._clock()
+            self._teacher = self._confirmed = self._unconfirmed = None
+        before, self.kept_classes = self.kept_classes, tuple(np.flatnonzero(kept).tolist())
+        if not self.kept_classes:
+            self._teacher = self.stand_in = None
+        elif self._teacher is None or set(self.kept_classes) - set(before):
+            self._teacher = self._confirmed or self._unconfirmed or await self._copy_to_teach()
+            left_at = (self.record.known[one].trained_at for one in self.record.away)
+            was_there = self._confirmed and any(at > self._replaced_at for at in left_at)
+            self.stand_in = None if was_there else self._teacher
+        if not may_need_one:
+            self._confirmed = self._unconfirmed = None
+        elif self._confirmed is self._unconfirmed is None or self._have_trained_on():
+            self._confirmed, self._unconfirmed = self._unconfirmed, None  # frees one first
+            self._unconfirmed = await self._copy_to_teach()
+        return Teacher(self._teacher.weights, kept) if self._teacher else None
+
+    def teacher_to_give(self, classes: Collection[int]) -> Checkpoint | None:
+        """Return the teacher if it keeps all these classes, and is no stand-in."""
+        is_sound = self.stand_in is None and self._lineage_of_teacher == self._state.lineage
+        return self._teacher if is_sound and set(classes) <= set(self.kept_classes) else None
+
+    def on_handover(self, stand_in: Checkpoint, found: tuple[Vector, int] | None) -> None:
+        """Take the weights and the age of a peer's teacher; without one, the stand-in stays."""
+        if stand_in is self.stand_in:
+            self.stand_in = None
+            if found is not None:
+                self._teacher = self._results.model(
+                    found[0], Provenance(self._store.now(), found[1])
+                )
+
+    def _have_trained_on(self) -> bool:
+        """Whether all who are present have taken steps since the last copy, and have spoken."""
+        known, now = self.record.known, self._clock()
+        return bool(self.record.present) and all(
+            min(known[one].trained_at, self._peers.heard_at(one, now)) > self._copied_at
+            for one in self.record.present
+        )
+
+    async def _copy_to_teach(self) -> Checkpoint:
+        self._copied_at, latest, shared = self._clock(), self.latest(), self.model
+        is_current = latest.is_shared and self._lineage_of_model == self._state.lineage
+        if shared is not None and is_current and not self.record.away:
+            return replace(shared, provenance=replace(shared.provenance, at=latest.at))
+        weights = await frozen_copy(self.present(), self._node.scratch)
+        return self._results.model(weights, latest.of_model(MEAN))
+
+    def _load_teacher(self, name: str) -> None:
+        with suppress(OSError, ConfigError, StateError):  # the saved mean teaches instead
+            if self._store.listing().find(name) is None:  # as when it has another layout
+                return
+            model = in_scratch(self._store.load(name), self._node.scratch)
+            self._teacher, self._confirmed = (model, None) if self.kept_classes else (None, model)
+            self._copied_at = self._clock()
+
+    async def write_teacher(self) -> None:
+        """Write the teacher, or the copy that would be it, unless that is on the disk already."""
+        model = self._teacher or self._confirmed
+        if model is None or model_id(model.provenance) == self._written_teacher:
+            return
+        if await self._writer.write(model, TEACHER):
+            self._written_teacher = model_id(model.provenance)
+
+    async def with_absences(self, checkpoint: Provenance) -> Provenance:
+        """Add the record and the teacher to a checkpoint's description."""
+        if self._teacher is not None and self._writer.may_write(TEACHER):
+            await self.write_teacher()
+        model = self._teacher or self._confirmed
+        return replace(
+            checkpoint,
+            members=self.record.saved(self._node.layout.digest, self._clock()),
+            teacher=model_id(model.provenance) if model else "",
+            kept_classes=self.kept_classes,
+        )
 
 
 def _without_weights(provenance: Provenance) -> Checkpoint:

@@ -12,6 +12,7 @@ from torch.utils.data import TensorDataset
 
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.learning.partition import Shard, parse_partition
+from p2pfl.ports import Teacher
 from tests.accelerator.standin import NAME
 from tests.learning.pytorch.test_learner import (
     SOURCES,
@@ -213,3 +214,12 @@ def test_weights_that_are_drawn_on_the_device_are_seeded_by_the_swarm(device):
         return accelerated(lambda: nn.Linear(6, 3, device=NAME)).initial()
 
     np.testing.assert_array_equal(start(1), start(2))
+
+
+def test_a_teacher_gives_the_step_that_it_gives_on_a_cpu():
+    deltas = []
+    for made in learner(perceptron, device="cpu"), accelerated(perceptron):
+        weights = made.initial()
+        made.keep_classes(Teacher(2 * weights, np.array([False, True, True])))
+        deltas.append(made.step(weights, 2, None).delta)
+    assert deltas[1] == pytest.approx(deltas[0], abs=1e-5)

@@ -36,6 +36,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
         *("format", "at", "node", "name", "swarm", "is_keyed", "version"),
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
         *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
+        "absences",
         *("privacy", "warnings", "fields", "fault_model", "topology", "has_tables"),
         *("label", "classes", "progress", "roster", "weighting"),
         *("run", "trust", "holding", "others"),  # of p2pfl 0.1

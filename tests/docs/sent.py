@@ -132,7 +132,7 @@ CLAIMS = [
         "its learning rate and",
         "Update: rates extension: rate status: learning_rate peak_rate peak_steps",
     ),
-    claim("rows of each class", "rows of each class", "extension: classes"),
+    claim("rows of each class", "rows of each class", "extension: classes away teacher"),
     claim("has decayed", "has decayed", "extension: idle level"),
     claim("size of its updates", "size of its updates", "status: update_norm"),
     claim(

@@ -80,6 +80,22 @@ async def test_equal_links_do_not_take_turns_although_the_one_in_use_is_loaded(s
 
 
 @virtual
+async def test_a_link_that_wins_only_its_first_measurement_is_not_taken(swarm, monkeypatch):
+    compare, winners = LinkChoice._compare, []
+
+    async def then_slow(self, *arguments):
+        figures, winner = await compare(self, *arguments)
+        winners.append(winner)
+        self.node.transport.delays_s[CABLE] = 0.3
+        return figures, winner
+
+    monkeypatch.setattr(LinkChoice, "_compare", then_slow)
+    async with pair(swarm) as links:
+        await asyncio.sleep(15)
+    assert (winners[:2], links.route) == ([CABLE, WIFI], [WIFI])
+
+
+@virtual
 async def test_a_member_with_a_rate_limit_is_not_measured(swarm):
     async with pair(swarm, throttle={"rate_bytes_per_s": 100_000}) as links:
         await asyncio.sleep(15)

@@ -203,6 +203,8 @@ def test_throttling_and_warnings_are_shown_while_they_last(browser: Any) -> None
         node.publish(throttled=["training paused"], warnings=["another runs as this node"])
         page.wait_for_selector("#throttled >> text=training paused")
         page.wait_for_selector("#warnings >> text=another runs as this node")
+        node.publish(absences=["keeping classes of <b>anna</b>"])
+        page.wait_for_selector("#absences >> text=keeping classes of <b>anna</b>")
         node.publish(throttled=[], warnings=[])
         page.wait_for_selector("#throttled", state="hidden")
 

@@ -7,14 +7,17 @@ import numpy as np
 import pytest
 
 from p2pfl.build.event_feed import EventFeed
+from p2pfl.cli.inspect import format_status
 from p2pfl.config import DeviceConfig, NodeConfig
+from p2pfl.core.wire.messages import Revocation
 from p2pfl.events import MayHaveForgotten
 from p2pfl.learning.numpy_learner import MLP, NumpyLearner
 from p2pfl.learning.task import Task, build_learner
+from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.status import describe
 from p2pfl.ports import Teacher
-from p2pfl.results import absences
+from p2pfl.results.rules import members
 from p2pfl.sim.world import World
 
 Y = np.arange(600) % 3
@@ -46,7 +49,9 @@ def play(story, model=MODEL, owner=OWNER, **keys):
         config=NodeConfig(train=train, **keys),
         learner=learner,
         step_s=[0.01] * 4,
-        recorder=SimpleNamespace(record=lambda *_: None, on_down=lambda _: None),
+        recorder=SimpleNamespace(
+            record=lambda *_: None, on_down=lambda _: None, on_resume=lambda _: None
+        ),
     )
 
     async def script():
@@ -92,7 +97,7 @@ def test_a_class_is_kept_through_restarts_and_by_a_newcomer_until_its_member_ret
 
 @pytest.mark.slow
 def test_a_paused_member_is_away_until_it_is_given_up(monkeypatch):
-    monkeypatch.setattr(absences, "GIVEN_UP_S", 3)
+    monkeypatch.setattr(members, "GIVEN_UP_S", 3)
 
     async def story(world, a, b, c, d):
         c.node.throttle.is_held = True
@@ -124,8 +129,8 @@ def test_the_next_run_keeps_nothing_of_a_member_that_has_withdrawn():
         await asyncio.sleep(1)
         assert kept(a) == [2]
         for host in a, b:
-            host.node.keeper.shared.on_run(2)
-        assert not (await a.node.keeper.before_checkpoint()).members
+            host.node.keeper.shared.record.on_run(2)
+        assert "c" not in [one.name for one in (await a.node.keeper.before_checkpoint()).members]
         await asyncio.sleep(2)
         assert kept(a) == []
 
@@ -164,7 +169,7 @@ def test_a_pause_ends_even_if_its_member_no_longer_states_anything(monkeypatch):
 
 @pytest.mark.slow
 def test_a_common_rest_is_no_absence(monkeypatch):
-    monkeypatch.setattr(absences, "_STALLED_S", 3)
+    monkeypatch.setattr(members, "STALLED_S", 3)
 
     async def story(world, a, b, c, d):
         for host in c, b, a:
@@ -207,7 +212,8 @@ def test_without_a_cure_the_status_and_an_event_name_the_member_once_new_data_ar
 @pytest.mark.parametrize(
     ("keys", "told", "classes"),
     [
-        ({}, {"classes", "time"}, [2]),
+        ({}, {"classes", "time", "away"}, [2]),
+        ({"train": {"keep_classes": False}}, {"time"}, []),
         ({"train": {"weighting": "equal"}}, {"time"}, [2]),
         ({"study": "0" * 32}, set(), [2]),
         ({"fault_model": "byzantine"}, set(), []),
@@ -228,7 +234,7 @@ def test_classes_travel_only_where_statistics_may(monkeypatch, keys, told, class
 
     monkeypatch.setattr(Rpc, "on_message", listen)
     assert play(story, **keys) == classes
-    assert seen & {"classes", "time"} == told
+    assert seen & {"classes", "time", "away", "teacher"} == told
 
 
 def test_a_private_or_withholding_device_tells_nothing():
@@ -245,7 +251,7 @@ def test_while_all_are_present_the_training_is_bit_identical():
 
 
 @pytest.mark.parametrize("kind", ["numpy", "torch", "dataset"])
-def test_a_step_follows_the_teacher_in_the_kept_classes_alone(kind):
+def test_a_step_follows_the_teacher_in_the_kept_classes_for_a_quarter_at_most(kind):
     train = x, y = X[OWNER == 0][:8], Y[OWNER == 0][:8]
     model = MODEL
     if kind != "numpy":
@@ -257,12 +263,69 @@ def test_a_step_follows_the_teacher_in_the_kept_classes_alone(kind):
     plain = learner.step(zero, 1, None)
     assert learner.class_rows.tolist() == [4, 4, 0]
     earlier = zero.copy()
-    learner.layout.views(earlier)["bias"][:] = np.log([0.005, 0.395, 0.6])
-    learner.keep_classes(Teacher(earlier, np.array([False, False, True])))
+    learner.layout.views(earlier)["bias"][:] = np.log([0.1, 0.7, 0.2])
+    learner.keep_classes(Teacher(earlier, np.array([False, True, True])))
     update = learner.step(zero, 1, None)
     moved = learner.layout.views(update.delta / update.learning_rate)
-    errors = np.array([[0.7, 0, 0.3], [0, 0.4, 0.6]])[y] - 1 / 3  # class 0 is new to the teacher
+    errors = np.array([[0.75, 0.25 * 0.7 / 0.9, 0.25 * 0.2 / 0.9], [0, 0.8, 0.2]])[y] - 1 / 3
     weight = moved["weight"] if isinstance(learner, NumpyLearner) else moved["weight"].T
     assert weight == pytest.approx(x.T @ errors / 8, abs=1e-5)
     learner.keep_classes(None)
     assert learner.step(zero, 1, None).delta == pytest.approx(plain.delta, abs=1e-6)
+
+
+@pytest.mark.parametrize("kind", ["numpy", "torch"])
+def test_a_teacher_does_not_outvote_a_single_row_of_which_it_is_sure(kind):
+    model = MODEL if kind == "numpy" else pytest.importorskip("torch").nn.Linear(3, 3)
+    x = np.eye(3, dtype=np.float32)[[2, 0, 0, 0, 1, 1, 1, 1]]
+    learner, zero = learner_of(lambda: model, (x, np.arange(8) // 4)), np.zeros(12, np.float32)
+    earlier = zero.copy()
+    learner.layout.views(earlier)["weight"][:] = 50 * np.eye(3)
+    learner.keep_classes(Teacher(earlier, np.array([False, False, True])))
+    update = learner.step(zero, 1, None)
+    moved = learner.layout.views(update.delta / update.learning_rate)["weight"]
+    assert 8 * moved[2, 2] + 1 / 3 == pytest.approx(0.49, abs=1e-5)
+
+
+def test_the_operator_sees_whose_classes_are_kept_until_the_member_is_denied(caplog):
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        await asyncio.sleep(2)
+        status = describe(a.node)
+        (told,) = status["kept_classes"]
+        assert (told["name"], told["classes"], status["result"]["model"]) == ("c", [2], "shared")
+        assert told["since"].startswith("2023-11-14T22:13:2")
+        assert told["text"] in format_status(status)
+        assert caplog.messages.count(told["text"]) == 2  # once at a, and once at b
+        for denied, served in (told["node"], "mean"), (b.node.id, "latest"):
+            a.node.trust.deny(Revocation(denied, 0, b""))
+            await asyncio.sleep(2)
+            status = describe(a.node)
+            assert kept(a) == status["kept_classes"] == status["may_have_forgotten"] == []
+            assert status["result"]["model"] == served
+
+    play(story)
+
+
+def test_a_member_without_a_class_of_its_own_is_named_once_the_served_model_trains_on():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        await asyncio.sleep(3)
+        assert describe(a.node)["may_have_forgotten"] == []
+        a.node.keeper.on_new_data()
+        await asyncio.sleep(1)
+        assert (kept(a), describe(a.node)["may_have_forgotten"]) == ([], ["c"])
+
+    play(story, owner=np.arange(600) // 200)
+
+
+def test_the_key_is_not_ignored_in_silence():
+    asked, own_loss = {"keep_classes": True}, learner_of(lambda: OwnLoss(3, 3), (X, Y))
+    assert NodeConfig(train=asked | {"momentum": 0}).may_keep_classes
+    assert not list(unused_by(own_loss, NodeConfig()))
+    for (warning,) in (
+        unused_by(own_loss, NodeConfig(train=asked)),
+        overruled(NodeConfig(train=asked, fault_model="byzantine")),
+        overruled(DeviceConfig(task="digits", train=asked, kept_models_bytes=0)),
+    ):
+        assert warning.startswith("train.keep_classes does nothing")

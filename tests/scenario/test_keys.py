@@ -114,7 +114,7 @@ NODE_TOLD = {
     """,
     ROBUST: """
         robust.window=3 robust.byzantine_fraction=0.1 gossip.staleness_exponent=1
-        train.drift_correction=true gossip.staleness_rule=hinge
+        train.drift_correction=true train.keep_classes=true gossip.staleness_rule=hinge
     """,
     MEDIAN: """
         robust.max_distance=0.001 robust.quantile=0.9 robust.rescue_after=1 gossip.mixing_weight=0.3

@@ -41,6 +41,7 @@ from p2pfl.core.update.rule import UpdateRule
 from p2pfl.core.wire.messages import (
     AGE_MAX,
     Model,
+    Pull,
 )
 
 
@@ -154,9 +155,17 @@ class Replica:
         encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
         return Model(self.age, encoded), self._encoding(encoded)
 
-    def _encoding(self, encoded: Encoded) -> Mixing:
-        """Return the work of encoding the current weights into `encoded`."""
-        x = Part(self.x, encoded.part) if encoded.part or encoded.codec == NEAR else self.x
+    def earlier_model(self, weights: Vector, age: int, request: Pull) -> tuple[Model, Mixing]:
+        """Reply to a `Pull` with these weights instead."""
+        encoded = self.snapshots.blank(
+            request.codec, size_of(weights.size, request.part), request.part
+        )
+        return Model(age, encoded), self._encoding(encoded, weights)
+
+    def _encoding(self, encoded: Encoded, weights: Vector | None = None) -> Mixing:
+        """Return the work of encoding these weights, or the current ones, into `encoded`."""
+        weights = self.x if weights is None else weights
+        x = Part(weights, encoded.part) if encoded.part or encoded.codec == NEAR else weights
 
         def step(at: slice) -> bool:
             if isinstance(x, Part) and encoded.codec == NEAR:

@@ -17,6 +17,7 @@ from p2pfl.core.results.provenance import (
     MEAN,
     SEALED,
     SHARED,
+    TEACHER,
     UNKNOWN,
     Choice,
     Provenance,
@@ -34,7 +35,7 @@ class Listed:
 
     Attributes:
         id: six hex digits, or the twelve of a sealed model; `LATEST` for the checkpoint.
-        reason: why it was written: `LATEST`, `SEALED`, `SHARED`, `BEST` or `HISTORY`.
+        reason: why it was written: `LATEST`, `SEALED`, `SHARED`, `BEST`, `TEACHER` or `HISTORY`.
         layout: the digest of its model.
     """
 
@@ -75,7 +76,7 @@ class Listing:
     @property
     def shared(self) -> Listed | None:
         """The last model of the whole swarm; never one that was picked for its score."""
-        unpicked = (model for model in self.fitting() if model.reason not in (BEST, SEALED))
+        unpicked = (one for one in self.fitting() if one.reason not in (BEST, SEALED, TEACHER))
         return next((model for model in unpicked if model.provenance.is_shared), None)
 
     @property
@@ -181,7 +182,7 @@ def model_id(provenance: Provenance) -> str:
 
 
 def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
-    """Choose the kept models to delete: beaten ones, then history, then the best.
+    """Choose the kept models to delete: beaten ones, then history, the teacher, and the best.
 
     The last two sealed ones always stay, and so does the result of every run, beyond all bounds.
     """
@@ -189,8 +190,9 @@ def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
     staying = [*sealed, *listing.results().values()]
     kept = Listing([m for m in listing.models if m.reason != LATEST and m not in staying])
     fitting = Listing([model for model in listing.fitting() if model.reason != LATEST])
-    essential = [model for model in (fitting.shared, fitting.best) if model is not None]
-    others = [model for model in kept.models if model not in essential]
+    teacher = next((model for model in fitting.models if model.reason == TEACHER), None)
+    essential = [model for model in (fitting.shared, fitting.best, teacher) if model is not None]
+    others = [model for model in kept.models if model not in essential and model.reason != TEACHER]
     history = [model for model in others if not _is_beaten(model, fitting.best)]
 
     def is_too_much() -> bool:

@@ -27,6 +27,7 @@ SHARED = "shared"
 BEST = "best"
 HISTORY = "history"
 SEALED = "sealed"
+TEACHER = "teacher"
 
 DAY_S = 86_400.0
 """After so long without the missing members, those who are left are the swarm."""
@@ -148,6 +149,9 @@ class KnownMember:
     away_s: float
     layout: str
     stated: str
+    date: float = 0.0
+    was_present: bool = False
+    is_given_up: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +178,8 @@ class Provenance:
         new_data_age: the age at which a member last got new training data; 0 if none has.
         data_mark: tells at a restart whether the node's training data have changed; never sent.
         training_time: in a checkpoint of gossip, what `TrainingTime.saved` has returned.
-        members: in such a checkpoint, the peers that are not given up; see `results/absences.py`.
+        members: in such a checkpoint, the record of `results/rules/members.py`.
+        teacher, kept_classes: there too, the id of a kept model, and the classes that it teaches.
     """
 
     at: float
@@ -197,6 +202,8 @@ class Provenance:
     data_mark: str = ""
     training_time: tuple[float, Mapping[str, float]] | None = None
     members: tuple[KnownMember, ...] = ()
+    teacher: str = ""
+    kept_classes: tuple[int, ...] = ()
 
     @property
     def present(self) -> str:

@@ -55,6 +55,8 @@ class Capability(IntFlag):
     """Reads the extensions `time` and `classes`."""
     DIRECTORY = 1 << 23
     """Reads the extension `directory` of a probe."""
+    AWAY = 1 << 22
+    """Reads the extensions `away` and `teacher`."""
     MEAN = 1 << 12
     """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 

@@ -80,6 +80,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
     provenance = replace(
         chosen.saved.provenance, at=at, clock_at=time.time(), age=age, steps_apart=0, sealed=None
     )
+    provenance = replace(provenance, teacher="")  # it may be as spoilt as what is replaced
     saved = replace(chosen.saved, age=age, provenance=provenance, is_last=True)
     kept_id = None
     with suppress(StateError):  # a damaged checkpoint is a reason to restore
@@ -89,6 +90,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
             keep_copy(state_dir, latest, latest.saved, HISTORY)
             own = latest.saved
             saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
+            saved = replace(saved, provenance=replace(provenance, members=own.provenance.members))
     with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:
         chosen.write_as(file, saved, {})
     return kept_id

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import chain
 
 import torch
 from torch import Tensor, nn
@@ -21,48 +20,58 @@ class Distillation:
     """
 
     def __init__(self, module: nn.Module, teacher: Teacher) -> None:
-        self.teacher, self._module = teacher, module
-        self._names = {name for name, one in module.named_parameters() if one.requires_grad}
-        self._names |= {name for name, _ in module.named_buffers()}
-        self._values = {name: one.detach().clone() for name, one in self._tensors()}
+        self.teacher = teacher
+        trained = (one for one in module.parameters() if one.requires_grad)
+        self._parameters = [(one, one.detach().clone()) for one in trained]
+        self._buffers = [
+            (layer, name, one.detach().clone())
+            for layer in module.modules()
+            for name, one in layer.named_buffers(recurse=False)
+        ]
 
     def odds(self, forward: Callable[[], Result]) -> Tensor:
-        """Return the teacher's (n, classes) probabilities, with 0 for classes that are not kept."""
+        """Return the teacher's (n, classes) share of the targets.
+
+        The module stays in the student's mode. Seed both passes alike, so that they have the same
+        dropout: a student that sees more noise than its teacher unlearns the kept classes.
+        """
         with torch.no_grad(), self._as_teacher():
             result = forward()
         odds: Tensor = result.outputs.float().softmax(1)
-        is_unknown = _of_labels(odds, result) < Teacher.UNKNOWN_BELOW
         classes = torch.from_numpy(self.teacher.classes).to(odds.device)
-        return torch.where(is_unknown, odds / 2, odds) * classes
+        odds = (odds * classes).scatter(1, _labels(result), 0)
+        of_row = odds.sum(1)
+        has_label = result.targets[:, None] == torch.arange(len(classes), device=odds.device)
+        means = (has_label * of_row[:, None]).sum(0) / has_label.sum(0).clamp(min=1)
+        of_label = (has_label * means).sum(1)
+        excess = torch.maximum(of_row / Teacher.ROW_SHARE, of_label / Teacher.LABEL_SHARE)
+        return torch.div(odds, excess.clamp(min=1)[:, None])
 
     @contextmanager
     def _as_teacher(self) -> Iterator[None]:
-        own = [(name, one, one.data) for name, one in self._tensors()]
-        training = [layer for layer in self._module.modules() if layer.training]
+        parameters = [(one, one.data) for one, _ in self._parameters]
+        buffers = [(layer, name, getattr(layer, name)) for layer, name, _ in self._buffers]
         try:
-            for name, tensor, _ in own:
-                tensor.data = self._values[name]
-            for layer in training:
-                layer.training = False
+            for one, values in self._parameters:
+                one.data = values
+            for layer, name, values in self._buffers:
+                setattr(layer, name, values.clone())  # a pass in training mode may change it
             yield
         finally:
-            for _, tensor, data in own:
-                tensor.data = data
-            for layer in training:
-                layer.training = True
-
-    def _tensors(self) -> list[tuple[str, Tensor]]:
-        named = chain(self._module.named_parameters(), self._module.named_buffers())
-        return [(name, one) for name, one in named if name in self._names]
+            for one, values in parameters:
+                one.data = values
+            for layer, name, values in buffers:
+                setattr(layer, name, values)
 
 
-def _of_labels(values: Tensor, result: Result) -> Tensor:
-    return values.gather(1, result.targets.long().clamp(min=0)[:, None])
+def _labels(result: Result) -> Tensor:
+    return result.targets.long().clamp(min=0)[:, None]
 
 
 def with_odds(result: Result, odds: Tensor) -> Result:
     """Give a cross entropy the gradient of the teacher's targets; it keeps its value."""
     outputs, has_label = result.outputs.float(), result.targets >= 0
-    gaps = (_of_labels(outputs, result) - outputs).nan_to_num(0, 0, 0)  # a masked class has -inf
+    gaps = outputs.gather(1, _labels(result)) - outputs
+    gaps = gaps.nan_to_num(0, 0, 0)  # a masked class has -inf
     more = ((odds * gaps).sum(1) * has_label).sum() / has_label.sum()
     return result._replace(loss=result.loss + (more - more.detach()))

@@ -44,7 +44,7 @@ from p2pfl.learning.partition import has_classes
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.distillation import Distillation, with_odds
 from p2pfl.learning.pytorch.evaluation import Evaluator
-from p2pfl.learning.pytorch.loss import Forward, check_classes
+from p2pfl.learning.pytorch.loss import Forward, Result, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
 from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, training_bytes
@@ -366,6 +366,18 @@ class TorchLearner(Learner):
             self._load(teacher.weights)
             self._distillation = Distillation(self._module, teacher)
 
+    def _taught(self, forward: Callable[[], Result]) -> Result:
+        """Run a forward pass, whose loss follows the teacher if there is one."""
+        device = self._device
+        if self._distillation is None:
+            with device.autocast():
+                return forward()
+        seed = int(self._rng.integers(1 << 63))
+        with seeded(seed, device.device), device.autocast():  # each block caches its weights
+            odds = self._distillation.odds(forward)
+        with seeded(seed, device.device), device.autocast():
+            return with_odds(forward(), odds)
+
     def _count_classes(self, labels: NDArray[Any]) -> None:
         if (rows := self.class_rows) is not None:
             known = labels[(labels >= 0) & (labels < rows.size)].astype(np.intp)
@@ -485,12 +497,7 @@ class TorchLearner(Learner):
         self._optimizer.zero_grad()
         total = 0.0
         for piece, share in pieces:
-            forward, odds = partial(self._forward, piece, "train_data()"), None
-            if self._distillation is not None:
-                with self._device.autocast():  # a block of its own, since it caches weights
-                    odds = self._distillation.odds(forward)
-            with self._device.autocast():
-                result = forward() if odds is None else with_odds(forward(), odds)
+            result = self._taught(partial(self._forward, piece, "train_data()"))
             is_queued = share == 1 and not result.loss.is_cpu
             if is_queued and not self._forward.is_unlabelled(result, batch):
                 torch.autograd.backward(self._device.scaler.scale(result.loss))

@@ -53,7 +53,7 @@ class Puller:
     _mixes_at_download: int = 0
 
     def __post_init__(self) -> None:
-        self.download = Download(self.state, self.peers, self.rpc, self._download_sources)
+        self.download = Download(self.state, self.peers, self.rpc, self.download_sources)
         self.uploads = Uploads(
             state=self.state,
             reachability=self.peers.reachability,
@@ -146,7 +146,8 @@ class Puller:
             if not (self.trust.is_blocked(peer) or self.rpc.is_apart(peer))
         ]
 
-    def _download_sources(self) -> list[str]:
+    def download_sources(self) -> list[str]:
+        """Return the members that can be asked for a model."""
         outbound_only = self.peers.reachability.outbound_only
         return [peer for peer in self._pull_candidates() if peer not in outbound_only]
 

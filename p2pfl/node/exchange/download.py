@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
@@ -29,17 +29,25 @@ log = logging.getLogger(__name__)
 
 FIRST_VALUES = 1 << 16
 """The first part; a model of this size is pulled whole."""
+TEACHER_EXTENSION = "teacher"
+"""With this, a `Pull` asks for an earlier model; see `results/handover.py`."""
 _PART_S, _TIMEOUT_S, _RETRY_S, _FAILURES_MAX = 1.0, 10.0, 0.5, 6
 _SMALL_TRIES = 2
 """An exchange brings a small model too, and a node that is behind starts none meanwhile."""
 
 
-async def pull(rpc: Rpc, peer: str, request: Pull, timeout_s: float) -> tuple[Model | None, float]:
+async def pull(
+    rpc: Rpc,
+    peer: str,
+    request: Pull,
+    timeout_s: float,
+    extensions: Mapping[str, bytes] | None = None,
+) -> tuple[Model | None, float]:
     """Return a member's model or a part of it, and the seconds that took.
 
     There is none if the member has not trained, or is blocked by the time it replies.
     """
-    result = await rpc.call(peer, request, timeout_s)
+    result = await rpc.call(peer, request, timeout_s, extensions=extensions)
     model = result.body
     if result.failure is not None or not isinstance(model, Model) or model.payload is None:
         return None, result.seconds
@@ -80,8 +88,7 @@ class Download:
         is_fast = not state.times.is_slow and state.times.of(peer).claimed_bandwidth == math.inf
         is_slow, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
         tries = _FAILURES_MAX if state.is_downloading else _SMALL_TRIES
-        while failures < tries and self._is_wanted(age) and (sources := self._sources()):
-            sources = [one for one in sources if one not in self._peers.metered] or sources
+        while failures < tries and self._is_wanted(age) and (sources := self._best_sources()):
             if failures or is_slow or peer not in sources:
                 peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
             part, following = span(size, self._next, values)
@@ -91,7 +98,7 @@ class Download:
             if not self._rpc.throttle.can_afford(nbytes):
                 return
             timeout_s = _TIMEOUT_S * (1 + failures)
-            model, seconds = await pull(self._rpc, peer, Pull(codec, part), timeout_s)
+            model, seconds = await self._pull(peer, Pull(codec, part), timeout_s)
             if model is None or model.payload is None or model.age < least_age:
                 values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
                 await asyncio.sleep(_RETRY_S)
@@ -115,6 +122,33 @@ class Download:
             is_fast = seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
             values = int(min(values * _PART_S / max(seconds, _PART_S / 4), PART_VALUES))
             values = max(values, FIRST_VALUES // 4)
+
+    def _best_sources(self) -> Sequence[str]:
+        """Spare the peers with a data plan, and then leave out the suspects, if any remain."""
+        sources = self._sources()
+        sources = [one for one in sources if one not in self._peers.metered] or sources
+        return [one for one in sources if self._peers.is_alive(one)] or sources
+
+    async def _pull(self, peer: str, request: Pull, timeout_s: float) -> tuple[Model | None, float]:
+        """As `pull`, but give up once the peer is suspected and there is a better source."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            if self._peers.is_alive(peer) or peer in (self._best_sources() or [peer]):
+                timer = loop.call_later(_RETRY_S, check)
+            else:
+                limit.reschedule(loop.time())
+
+        timer = loop.call_later(_RETRY_S, check)
+        try:
+            async with asyncio.timeout(None) as limit:
+                return await pull(self._rpc, peer, request, timeout_s)
+        except TimeoutError:
+            return None, 0.0
+        finally:
+            timer.cancel()
 
     def _is_wanted(self, age: int) -> bool:
         """A node that goes on mixing meanwhile may catch up by an exchange.

@@ -34,6 +34,7 @@ from p2pfl.core.wire.messages import (
     Body,
     Busy,
     Exchange,
+    Model,
     Packet,
     Probe,
     Pull,
@@ -47,6 +48,7 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.node.exchange.calls import Calls, pack_wait
+from p2pfl.node.exchange.download import TEACHER_EXTENSION
 from p2pfl.node.exchange.fault_models import FaultModelWatch
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.uploads import Uploads
@@ -57,7 +59,7 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
-from p2pfl.ports import Clock, HandlerResult, Relay, Response
+from p2pfl.ports import Checkpoint, Clock, HandlerResult, Relay, Response
 
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S, _DOWNLOADING_RETRY_S = 0.05, 3.0
@@ -89,6 +91,7 @@ class Responder:
         handlers: answer the features' requests, by type; without its handler one gets `Busy`.
         takes_exchanges: whether peers may mix their models with this node's.
         describe: returns the node's public status.
+        teacher_for: returns the earlier model that a `Pull`'s extension asks for, if it is here.
         is_leaving: the node is shutting down and accepts no new exchanges.
     """
 
@@ -113,6 +116,7 @@ class Responder:
     recorder: Recorder
     clock: Clock
     describe: Callable[[], dict[str, Any]]
+    teacher_for: Callable[[bytes], Checkpoint | None]
     is_leaving: bool = False
     _arriving: Counter[str] = field(default_factory=Counter)
     fault_models: FaultModelWatch = field(init=False)
@@ -364,7 +368,7 @@ class Responder:
             case Sync():
                 reply = self.documents.on_request(sender, body)
             case Pull():
-                reply, mixing = state.model(body.codec, body.part)
+                reply, mixing = self._pulled(body, packet.extensions.get(TEACHER_EXTENSION))
                 if mixing is not None:
                     mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case _:
@@ -376,6 +380,13 @@ class Responder:
             if mixing is not None:
                 mixing.abort()  # nobody will drive it
             raise
+
+    def _pulled(self, request: Pull, of_teacher: bytes | None) -> tuple[Model, Mixing | None]:
+        if of_teacher is None:
+            return self.state.model(request.codec, request.part)
+        if (teacher := self.teacher_for(of_teacher)) is None:
+            return Model(0, None), None
+        return self.state.earlier_model(teacher.weights, teacher.age, request)
 
     def _attach_hooks(
         self, mixing: Mixing, peer: str, request: Exchange, mixed: MixResult, reply: Body

@@ -5,13 +5,14 @@ states them, until a seal records them. A later comer is added by the first seal
 all the others, and a node with a new id replaces the absent site whose name it has. Where a study
 lists the names, the sites have met only when each name is here exactly once.
 
-A run without an end consists of the sites of its newest seal, and drops one after a day.
+A run without an end consists of the sites of its newest seal, and drops one after a day, or as soon
+as it is excluded (`members.py`).
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
@@ -44,6 +45,7 @@ class RunAttendance:
         ledger: Ledger,
         peers: PeerTable,
         listed: tuple[str, ...],
+        is_excluded: Callable[[str], bool],
         *,
         wait_s: float,
         now: float,
@@ -57,6 +59,7 @@ class RunAttendance:
         self.apart: frozenset[str] = frozenset()
         self._ledger = ledger
         self._peers = peers
+        self._is_excluded = is_excluded
         self._wait_s = wait_s
         self._now = self._all_here_at = now
         self._result_at = result_at
@@ -74,8 +77,11 @@ class RunAttendance:
         if not ledger.is_robust:  # a site that has forgotten --members keeps the run's end
             stated = max(one.members for one in ledger.present().values())
             self.members = stated or (best.candidate.members if best else 0)
-        if sites is None:
-            sites = self._fixed_sites(best) if self.members else self._recent_sites(best)
+        if sites is None and self.members:
+            sites = self._fixed_sites(best)
+        elif sites is None:
+            recent = self._recent_sites(best).items()
+            sites = {node: name for node, name in recent if not self._is_excluded(node)}
         self.sites = dict(sites)
         others = self._peers.trainers()
         apart = {n for n in others if ledger.is_of_other_run(n) or not ledger.is_member(n)}
@@ -111,6 +117,12 @@ class RunAttendance:
     def waiting_left_s(self) -> float:
         """How much longer a run with an end waits for its missing sites."""
         return self._all_here_at + self._wait_s - self._now
+
+    @property
+    def waits_in_vain(self) -> bool:
+        """Whether only excluded sites are missing; but no single site may end a study that way."""
+        missing = self.roster.missing
+        return bool(missing) and not self.listed and all(map(self._is_excluded, missing))
 
     @property
     def is_complete(self) -> bool:

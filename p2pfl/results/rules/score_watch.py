@@ -16,7 +16,7 @@ from collections.abc import Iterable
 
 from p2pfl.core.events import CHANCE, FALL
 from p2pfl.core.results.provenance import Score
-from p2pfl.results.rules.contributors import Change
+from p2pfl.results.rules.members import Change
 from p2pfl.support.units import duration_text, list_text
 
 _WINDOW_S = 8.0

@@ -12,7 +12,7 @@ for nothing. `proposer.py` has the decisions that only the proposer takes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -100,12 +100,14 @@ class Terms:
         wait_s: for an absent site, in a run with an end.
         names: of the sites that a study lists; empty if any will do.
         is_costly: the model is so large that it is sealed only in a run with an end.
+        is_excluded: see `MemberRecord`.
     """
 
     run: int
     wait_s: float
     names: tuple[str, ...] = ()
     is_costly: bool = False
+    is_excluded: Callable[[str], bool] = lambda _: False
 
 
 class Sealing:
@@ -128,7 +130,13 @@ class Sealing:
         self.ledger = ledger
         self.seals = KnownSeals(ledger)
         self.attendance = RunAttendance(
-            ledger, peers, terms.names, wait_s=terms.wait_s, now=situation.now, result_at=result_at
+            ledger,
+            peers,
+            terms.names,
+            terms.is_excluded,
+            wait_s=terms.wait_s,
+            now=situation.now,
+            result_at=result_at,
         )
         self.pace = SealPace(situation.steps)
         self.plateau = Plateau(situation.steps)
@@ -268,8 +276,10 @@ class Sealing:
         roster = attendance.roster
         if situation.planned or not (self.members and ledger.own.has_data and attendance.has_met):
             return
-        if attendance.waiting_left_s <= 0:
-            names = list_text(sorted(roster.missing.values()))
+        names = list_text(sorted(roster.missing.values()))
+        if attendance.waits_in_vain:
+            self.finish(f"{names} may no longer take part", has_given_up=True)
+        elif attendance.waiting_left_s <= 0:
             reason = f"{names} stayed away for {duration_text(self.terms.wait_s)}"
             self.finish(reason, has_given_up=True)
         if ledger.own.is_asking or not attendance.is_complete or len(roster.sites) < self.members:

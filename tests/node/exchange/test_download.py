@@ -1,5 +1,6 @@
 """A download takes parts only from models that are about as old as the one that it wants."""
 
+import asyncio
 from types import SimpleNamespace
 
 import numpy as np
@@ -22,15 +23,27 @@ class Downloading(GossipState):
 
 
 def download(
-    *ages, own_age=0, blocked="", metered=(), kind=Downloading, meanwhile=lambda state: None
+    *ages,
+    own_age=0,
+    blocked="",
+    asleep="",
+    metered=(),
+    kind=Downloading,
+    meanwhile=lambda state: None,
 ):
     """Pull from "a" and "b", whose answers have these ages in turn, and the last one from then on.
 
     All values of an answer equal its age. Returns the state, and each (peer, codec, size) asked.
     """
     state, asked = gossip_state(np.zeros(SIZE), age=own_age, kind=kind), []
+    suspects = set()
+    peers = SimpleNamespace(metered=metered, is_alive=lambda peer: peer not in suspects)
 
-    async def call(peer, request, timeout_s):
+    async def call(peer, request, timeout_s, extensions):
+        if peer == asleep:
+            await asyncio.sleep(2.2)
+            suspects.add(peer)
+            await asyncio.sleep(1)
         age, size = ages[min(len(asked), len(ages) - 1)], size_of(SIZE, request.part)
         meanwhile(state)
         asked.append((peer, request.codec, size))
@@ -43,7 +56,7 @@ def download(
         trust=SimpleNamespace(is_blocked=lambda peer: peer == blocked),
         throttle=SimpleNamespace(plan=None, can_afford=lambda _: True, on_download=lambda: None),
     )
-    pulling = Download(state, SimpleNamespace(metered=metered), rpc, lambda: ["a", "b"])
+    pulling = Download(state, peers, rpc, lambda: ["a", "b"])
     Loops().play(lambda: pulling.run("a", AGE))
     return state, asked
 
@@ -84,3 +97,9 @@ def test_only_an_exchange_and_no_own_step_makes_a_download_needless(by_own_steps
 
     state, _ = download(AGE, kind=GossipState, meanwhile=gain_age)
     assert set(state.x) == {AGE if by_own_steps else 0}
+
+
+@pytest.mark.parametrize(("metered", "source"), [("", "b"), ("b", "a")])
+def test_a_suspected_source_is_left_if_there_is_a_better_one(metered, source):
+    state, answered = download(AGE, asleep="a", metered=metered)
+    assert ({peer for peer, *_ in answered}, state.age) == ({source}, AGE)

@@ -4,6 +4,7 @@ import pytest
 
 from p2pfl.core.membership.peer_table import Peer
 from p2pfl.results.rules.contributors import Contributors
+from p2pfl.results.rules.members import MemberRecord
 
 
 class Peers:
@@ -21,12 +22,24 @@ class Peers:
         return now
 
 
+class Counted(Contributors):
+    """Those of "a", with their record."""
+
+    def __init__(self, last, peers):
+        self.denied = set()
+        self.record = MemberRecord("a", peers, self.denied.__contains__, 16, 0)
+        super().__init__(self.record, last)
+
+    def observe(self, members, now, idle=()):
+        super().observe(self.record.observe(members, now, 1000 + now, idle), now, idle)
+
+
 class Watched:
     """A swarm as "a" sees it; those who are here take a step a second."""
 
     def __init__(self, names):
         self.peers, self.now, self.steps = Peers(), 0, dict.fromkeys(names, 0)
-        self.contributors = Contributors("a", {}, self.peers, 0)
+        self.contributors = Counted({}, self.peers)
         self.after(100)
 
     def after(self, seconds, silent="", left="", stalled="", idle=""):
@@ -95,7 +108,7 @@ def test_a_newcomer_takes_the_place_of_one_member_that_has_gone():
 
 def together_after(*counts):
     """Whether the swarm has trained together after each pair of step counts."""
-    contributors = Contributors("a", {}, Peers(), 0)
+    contributors = Counted({}, Peers())
     found = []
     for anna, ben in counts:
         contributors.observe([Peer("a", "anna", anna, True), Peer("b", "ben", ben, True)], 0)
@@ -114,7 +127,7 @@ def test_a_slow_member_counts_once_it_has_shown_that_it_goes_on():
 
 
 def test_after_a_restart_the_past_steps_of_a_peer_do_not_count_as_new():
-    contributors = Contributors("a", {"a": "anna", "b": "ben"}, Peers(), 0)
+    contributors = Counted({"a": "anna", "b": "ben"}, Peers())
     for anna, ben in ((0, 1000), (8, 1008)):
         members = [Peer("a", "anna", anna, True), Peer("b", "ben", ben, True)]
         contributors.observe(members, 0)
@@ -122,7 +135,7 @@ def test_after_a_restart_the_past_steps_of_a_peer_do_not_count_as_new():
 
 
 def test_after_a_restart_a_partner_that_has_stopped_training_does_not_count():
-    contributors = Contributors("a", {"a": "anna", "b": "ben"}, Peers(), 0)
+    contributors = Counted({"a": "anna", "b": "ben"}, Peers())
     for anna in (500, 508, 516):
         members = [Peer("a", "anna", anna, True), Peer("b", "ben", 1000, True)]
         contributors.observe(members, 0)

@@ -25,7 +25,7 @@ class Swarm:
     def __init__(self, *names, listed=()):
         self.listed = listed
         self.now = 0
-        self.dates = {}
+        self.dates, self.denied = {}, set()
         self.here, self.proposers, self.statements = {}, {}, {}
         self.sites = [self.start(name) for name in names]
         self.spread()
@@ -59,7 +59,8 @@ class Swarm:
             statements={me: first},
             last_run=last_run,
         )
-        site = Sealing(ledger, self, Terms(first.run, WAIT_S, self.listed), self.situation(), 0)
+        terms = Terms(first.run, WAIT_S, self.listed, is_excluded=self.denied.__contains__)
+        site = Sealing(ledger, self, terms, self.situation(), 0)
         self.here[me], self.proposers[me] = site, Proposer(site)
         return site
 
@@ -307,3 +308,31 @@ def test_setting_a_clock_neither_ends_nor_prolongs_the_wait_for_a_missing_site(s
     swarm.now += 86_401
     swarm.spread()
     assert north.attendance.has_given_up
+
+
+@pytest.mark.parametrize("is_study", [False, True])
+def test_only_a_study_waits_for_a_site_that_is_excluded(is_study):
+    names = "north", "south", "west"
+    swarm = Swarm(*names, listed=names * is_study)
+    swarm.work(10)
+    north, _, west = swarm.sites
+    swarm.denied.add(west.ledger.me)
+    swarm.stop(west)
+    swarm.work(1)
+    assert swarm.phases() == {Phase.AWAITING if is_study else Phase.ENDED}
+    assert is_study or north.final.candidate.ending == "west may no longer take part"
+
+
+def test_a_swarm_without_an_end_seals_on_once_an_absent_site_is_excluded():
+    swarm = Swarm()
+    north, _, west = (swarm.start(name, members=0) for name in ("north", "south", "west"))
+    swarm.spread()
+    assert north.ask_for_seal()
+    swarm.work(10)
+    swarm.stop(west)
+    assert not north.ask_for_seal()
+    swarm.denied.add(west.ledger.me)
+    swarm.spread()
+    assert north.ask_for_seal()
+    swarm.work(10)
+    assert sorted(north.seals.best.signers.values()) == ["north", "south"]

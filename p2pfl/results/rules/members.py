@@ -1,0 +1,258 @@
+"""The one record of who trains in a swarm that gossips, and who is away. It does no I/O.
+
+    training   it is here, and its count of steps grows at its usual pace
+    away       the failure detector misses it, it says that it is paused, or it has taken no step
+               that counts for `STALLED_S`; in a shorter break it is neither training nor away
+    given up   it is excluded, has been away for `GIVEN_UP_S`, or another node has taken its name
+
+One that trains again is a member again. Silence alone says nothing, in a large swarm or on a slow
+line. The record is saved with each checkpoint, and peers tell each other who is away.
+
+Serving (`contributors.py`), teaching and the status (`absences.py`) only read it. Sealing asks it
+who is excluded; who must sign is a matter of the sites' statements (`attendance.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
+from itertools import zip_longest
+from typing import NamedTuple
+
+from p2pfl.core.membership.peer_table import Peer, PeerTable
+from p2pfl.core.results.provenance import DAY_S, KnownMember, Provenance
+
+GIVEN_UP_S = 7 * DAY_S
+"""A day would not outlast a weekend."""
+STALLED_S = 30.0
+PATIENCE = 3
+"""What a member has done once, to pause or to stay away, may next take so many times as long."""
+_FINDING_S = 3.0
+"""After a restart, a node has so long to find those who were here, before they count as away."""
+_PAUSE_MIN_S = 0.3
+_PAUSE_KEPT = 0.8
+_CHANGES_KEPT = 64
+
+
+class Change(NamedTuple):
+    """A member has joined, or else it has left."""
+
+    at: float
+    node: str
+    name: str
+    has_joined: bool
+
+
+class Advance(NamedTuple):
+    """A member's count of steps has changed from `before`, which is None if it is new here.
+
+    `left_at` is the time of that count, if the member has been missed since.
+    """
+
+    peer: Peer
+    before: int | None
+    left_at: float | None
+
+
+@dataclass(slots=True)
+class Member:
+    """What is known of one node.
+
+    Attributes:
+        steps, counted_at: its latest count, and when that arrived.
+        pause_s: the longest recent time between two of its counts.
+        was_missed: since its latest count, or it has not told one yet.
+        joined_at: when it was first seen to train; None if it has not trained in this run.
+        trained_at, date: when it last did, in monotonic and in Unix seconds.
+        expected_until: it is not away before this time.
+        stated: its latest extension `classes`; see `absences.py`.
+        paused_in: the incarnation that has said that it is paused.
+    """
+
+    name: str
+    counted_at: float
+    steps: int = 0
+    pause_s: float = _PAUSE_MIN_S
+    was_missed: bool = True
+    joined_at: float | None = None
+    trained_at: float = -math.inf
+    date: float = 0.0
+    expected_until: float = -math.inf
+    stated: bytes = b""
+    paused_in: int | None = None
+    is_given_up: bool = False
+
+
+class MemberRecord:
+    """Follows a node's peers, and that node itself; all sets hold ids, as of `observe`.
+
+    Args:
+        is_excluded: returns whether nobody is to wait for a node, as when it is denied or revoked.
+        limit: how many are remembered after the failure detector has forgotten them.
+
+    Attributes:
+        here: those that the failure detector does not miss.
+        present, away: the peers that have trained in this run, and are not given up.
+        changes: the latest joins and departures, oldest first.
+        has_grown: a member has just joined.
+    """
+
+    def __init__(
+        self, me: str, peers: PeerTable, is_excluded: Callable[[str], bool], limit: int, now: float
+    ) -> None:
+        self.me, self.is_excluded = me, is_excluded
+        self.known = {me: Member("", now)}
+        self.here = {me}
+        self.training: set[str] = set()
+        self.present: set[str] = set()
+        self.away: set[str] = set()
+        self.changes: deque[Change] = deque(maxlen=_CHANGES_KEPT)
+        self.has_grown = False
+        self.run = 1
+        self._peers = peers
+        self._limit = limit
+        self._began_at = now
+        self._is_live: dict[str, bool] = {}
+        self._stalled_before = -math.inf
+
+    def member(self, node: str) -> Member:
+        """Return the entry of a node, which may be a new one."""
+        return self.known.get(node) or self.known.setdefault(node, Member("", self._began_at))
+
+    def observe(
+        self, peers: Sequence[Peer], now: float, today: float, idle: Container[str] = ()
+    ) -> list[Advance]:
+        """Take the counts of all known nodes, this one included, and return those that are news.
+
+        Args:
+            idle: those whose learning rate is too low for their steps to count.
+        """
+        self.here, self.training, advances = self._peers.unsuspected(), set(), []
+        self.has_grown = False
+        for peer in peers:
+            node, one = peer.node, self.member(peer.node)
+            if peer.name != node[:8] or not one.name:  # a rumour has the id for a name
+                one.name = peer.name
+            counts = node in self.here and node not in idle
+            if peer.steps and peer.steps != one.steps:
+                advances.append(self._count(peer, one, now))
+                if counts:
+                    self._on_trained(node, one, now, today)
+            due = one.counted_at + PATIENCE * one.pause_s
+            is_late = now > due and (node == self.me or self._peers.heard_at(node, now) > due)
+            if counts and one.steps and not is_late:
+                self.training.add(node)
+            one.was_missed |= node not in self.here
+            if peer.is_member != self._is_live.get(node, node == self.me):
+                self.changes.append(Change(now, node, peer.name, peer.is_member))
+                self.has_grown |= peer.is_member
+        self._is_live = {peer.node: peer.is_member for peer in peers}
+        self._forget()
+        self._call_roll(now)
+        return advances
+
+    def _count(self, peer: Peer, one: Member, now: float) -> Advance:
+        before = one.steps if peer.node in self._is_live else None
+        advance = Advance(peer, before, one.counted_at if one.was_missed else None)
+        if not one.was_missed:
+            one.pause_s = max(now - one.counted_at, _PAUSE_KEPT * one.pause_s, _PAUSE_MIN_S)
+        one.steps, one.counted_at, one.was_missed = peer.steps, now, False
+        return advance
+
+    def _on_trained(self, node: str, one: Member, now: float, today: float) -> None:
+        if node == self.me:  # after a common rest, a peer has until this node's second cycle
+            self._stalled_before = one.trained_at - STALLED_S
+        if one.joined_at is None:
+            one.joined_at = now
+        one.trained_at, one.date = now, today
+        one.expected_until, one.is_given_up = -math.inf, False
+
+    def _forget(self) -> None:
+        known = self.known
+        gone = sorted(known.keys() - self._is_live, key=lambda node: (known[node].trained_at, node))
+        for place, node in enumerate(reversed(gone)):
+            if known[node].joined_at is None or place >= self._limit:
+                del known[node]
+
+    def _call_roll(self, now: float) -> None:
+        self.present, self.away = set(), set()
+        joins = [
+            (one.joined_at, one.name) for one in self.known.values() if one.joined_at is not None
+        ]
+        joined_at = {name: at for at, name in sorted(joins)}
+        for node, one in self.known.items():
+            if node == self.me or one.joined_at is None or one.is_given_up:
+                continue
+            is_gone = node not in self.here and now > one.expected_until
+            is_stalled = node not in self.training and one.trained_at < self._stalled_before
+            # a device that has lost its state returns under its name
+            is_replaced = is_gone and joined_at[one.name] > one.trained_at
+            if not (is_gone or is_stalled or one.paused_in is not None):
+                self.present.add(node)
+            elif is_replaced or now - one.trained_at > GIVEN_UP_S:
+                one.is_given_up = True
+            elif not self.is_excluded(node):
+                self.away.add(node)
+
+    def silent(self) -> list[str]:
+        """Return those that have trained, and have lately gone without a goodbye."""
+        gone = (node for node in self._is_live if node not in self.here)
+        return [node for node in gone if self.known[node].steps and not self._peers.has_left(node)]
+
+    @property
+    def has_company(self) -> bool:
+        """Whether another member is here that has ever trained."""
+        others = (node for node, one in self.known.items() if one.steps and node != self.me)
+        return any(map(self._peers.is_member, others))
+
+    def on_run(self, number: int) -> None:
+        """Take the number of the node's run; whoever has withdrawn is no member of the next."""
+        if number != self.run:
+            self.run, self.present, self.away = number, set(), set()
+            for one in self.known.values():
+                one.joined_at = None
+
+    def on_told(self, node: str, name: str, trained_at: float, date: float, stated: bytes) -> None:
+        """Take what a peer knows of an absent member, which revives none that is given up."""
+        if node in self.here or (node not in self.known and len(self.known) >= self._limit):
+            return
+        one = self.member(node)
+        if one.name in ("", node[:8]):
+            one.name = name
+        if one.joined_at is None:
+            one.joined_at, one.trained_at = -math.inf, trained_at
+        one.date = max(one.date, date)
+        # either of the two may have slept while the member got a new class
+        one.stated = bytes(map(max, zip_longest(one.stated, stated, fillvalue=0)))
+
+    def saved(self, layout: str, now: float) -> tuple[KnownMember, ...]:
+        """Return what a restart must know."""
+        return tuple(
+            KnownMember(
+                node=node,
+                name=one.name,
+                away_s=now - one.trained_at,
+                layout=layout,
+                stated=one.stated.hex(),
+                date=one.date,
+                was_present=node in self.present,
+                is_given_up=one.is_given_up,
+            )
+            for node, one in self.known.items()
+            if one.joined_at is not None and node != self.me
+        )
+
+    def restore(self, saved: Provenance, layout: str, now: float) -> None:
+        """Continue from a checkpoint; the time for which the node was off does not count."""
+        self.run = saved.run
+        if saved.members:  # so it is no newcomer, and takes nobody's name
+            self.known[self.me].joined_at = -math.inf
+        for kept in saved.members:
+            one = self.member(kept.node)
+            one.name, one.joined_at, one.trained_at = kept.name, -math.inf, now - kept.away_s
+            one.date, one.is_given_up = kept.date or saved.date - kept.away_s, kept.is_given_up
+            one.stated = bytes.fromhex(kept.stated) if kept.layout == layout else b""
+            if kept.was_present and not self.is_excluded(kept.node):
+                one.expected_until = now + _FINDING_S

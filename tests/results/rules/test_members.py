@@ -1,0 +1,46 @@
+"""Who trains, who is away, and who is given up."""
+
+import pytest
+
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.results.rules.members import GIVEN_UP_S
+from tests.results.rules.test_contributors import Watched
+
+
+@pytest.mark.parametrize(
+    ("how", "after_s"), [("silent", 1), ("left", 1), ("stalled", 32), ("idle", 32)]
+)
+def test_a_member_is_away_since_its_last_step(how, after_s):
+    swarm = Watched("abc")
+    record = swarm.contributors.record
+    swarm.after(after_s - 1, **{how: "c"})
+    assert not record.away
+    swarm.after(1, **{how: "c"})
+    assert (record.present, record.away, record.known["c"].date) == ({"b"}, {"c"}, 1100)
+    swarm.after(1)
+    assert not record.away
+
+
+def test_an_excluded_member_is_neither_away_nor_waited_for_but_others_still_are():
+    swarm = Watched("abcd")
+    swarm.contributors.denied.add("d")
+    assert swarm.after(5, left="cd") is None
+    assert swarm.contributors.record.away == {"c"}
+    assert swarm.after(5, left="d") == "abc"
+
+
+def test_a_member_stays_given_up_over_a_restart_whatever_peers_say_until_it_trains():
+    before, swarm = Watched("abc"), Watched("ab")
+    before.now += GIVEN_UP_S
+    before.after(1, silent="c")
+    saved = Provenance(0, 0, members=before.contributors.record.saved("", before.now))
+    record = swarm.contributors.record
+    record.restore(saved, "", swarm.now)
+    swarm.after(1, silent="ce")
+    for node in "ce":
+        record.on_told(node, node, swarm.now, 0, b"")
+    swarm.after(1, silent="ce")
+    assert record.away == {"e"}
+    swarm.steps["c"] = 0
+    swarm.after(1, silent="e")
+    assert record.present == {"b", "c"}
