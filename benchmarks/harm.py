@@ -3,6 +3,7 @@
     python benchmarks/harm.py                       60 scripts, in runs by epochs
     python benchmarks/harm.py --mode gossip         the same, against plain gossip
     python benchmarks/harm.py --mode long           task files that gossip for 600 cycles
+    python benchmarks/harm.py --mode absence        task files that lose a member
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
     python benchmarks/harm.py --commit main
 
@@ -30,6 +31,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from _harm.absences import absence, draw_absence
 from _harm.draws import draw
 from _harm.gossip_draws import draw_gossip
 from _harm.gossip_runs import gossip
@@ -45,8 +47,9 @@ REMEDIES_OFF = {
     "epochs": ["train.common_steps=false", "train.freeze_batchnorm=false"],
     "gossip": ["train.momentum=0"],  # which turns the other stages of the update rule off too
     "long": ["train.momentum=0", "train.drift_correction=false"],
+    "absence": ["train.keep_classes=false"],
 }
-TASK_FILES = {"long": draw_gossip}
+TASK_FILES = {"long": draw_gossip, "absence": draw_absence}
 """The modes that draw task files instead of scripts."""
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 LEARNT = 60
@@ -59,6 +62,8 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     script, seed = draw(number), 1000 * number + repeat
     if mode == "long":
         return gossip(draw_gossip(number), seed, keys)
+    if mode == "absence":
+        return absence(draw_absence(number), seed, keys)
     if mode == "pooled":
         return runners.pooled(script, seed, scripts_of)
     try:

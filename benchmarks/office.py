@@ -12,18 +12,15 @@ from __future__ import annotations
 import argparse
 import logging
 import runpy
-from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 from _shared.report import finish, progress, table
 from _shared.results import Results, digest, resumable
 
 import p2pfl
-from p2pfl.learning.numpy_learner import NumpyLearner
 
 SCRIPT = Path(__file__).parents[1] / "scenarios" / "office.py"
 CODE = digest([Path(__file__), SCRIPT, *Path(p2pfl.__file__).parent.rglob("*.py")])
@@ -46,10 +43,8 @@ def measure(variant: str, seed: int) -> dict[str, Any]:
     """Run the office, and return curves of the mean over the waking devices."""
     rule, keeps_classes = VARIANTS[variant]
     task, tables = STORY.Office(seed), {} if variant == "no absences" else STORY.absences()
-    forgetting = patch.object(NumpyLearner, "keep_classes", lambda *_: None, create=True)
-    with nullcontext() if keeps_classes else forgetting:
-        node = {"gossip": {"staleness_rule": rule}}
-        result = STORY.office(task, seed=seed, node=node, **tables).run()
+    node = {"gossip": {"staleness_rule": rule}, "train": {"keep_classes": keeps_classes}}
+    result = STORY.office(task, seed=seed, node=node, **tables).run()
     assert result.passed, result
     trace = result.trace
     recalls = 100 * np.nanmean([trace.metrics[f"recall_{one}"][1:] for one in range(10)], axis=2)
@@ -111,7 +106,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=list(VARIANTS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1401, 1402, 1403])
+    parser.add_argument("--seeds", nargs="+", type=int, default=[1511, 1512])
     parser.add_argument("--results", type=Path, default=Path("runs/office.jsonl"))
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--plot", type=Path, metavar="FILE")
