@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import numpy as np
 from zeroconf.asyncio import AsyncServiceInfo
 
@@ -17,6 +18,7 @@ from p2pfl.cli.inspect import format_status
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import CODECS, Encoded, encode
 from p2pfl.core.exchange.mixing import finish
+from p2pfl.core.membership.directory import Directory
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import (
@@ -312,6 +314,36 @@ def _answers() -> list[bytes]:
     ]
 
 
+# --- the directory of members -------------------------------------------------------------------
+
+
+def _directory(data: bytes, _: Path) -> None:
+    """The input as a whole message, as its list of entries, and as one entry."""
+    empty = Directory(NODE, set()).checksums()
+    for message in (data, empty + data, empty + msgpack.packb([data])):
+        ours, theirs = Directory(NODE, {THIRD}, limit=4), Directory(PEER, set())
+        try:
+            ours.merge(message)
+        except WireError as error:
+            assert len(str(error)) < ERROR_CHARS_MAX
+            assert not ours.entries()
+            continue
+        assert len(ours.entries()) <= 4
+        rng = np.random.default_rng(0)
+        ours.reply_to(message, 4096, rng)
+        theirs.merge(ours.reply_to(empty, 4096, rng) or empty)
+        assert theirs.checksums() == ours.checksums()
+
+
+def _directories() -> list[bytes]:
+    rows = [
+        msgpack.packb([digit * 32, 3, 1, is_dead, "Küche", address])
+        for is_dead, address in ((False, "10.0.0.2:4000"), (True, "[fd00::3]:1"))
+        for digit in "abcdef"
+    ]
+    return [rows[0], rows[-1], msgpack.packb(rows)]
+
+
 # --- mDNS ---------------------------------------------------------------------------------------
 
 
@@ -353,6 +385,7 @@ PEERS: dict[str, Target] = {
     "wire": Target(_message, _messages, (WireError,), is_tree="wire"),
     "node": Target(_conversation, _conversations, is_tree="wire"),
     "answers": Target(_answered, _answers, is_tree="wire"),
+    "directory": Target(_directory, _directories, is_tree="msgpack"),
     "announcement": Target(_announced, _announcements),
     "status": Target(_stranger, _statuses, (NetworkError,), is_tree="json"),
 }

@@ -6,6 +6,9 @@ here is small, and nobody is probed for being listed.
 Of two entries for one member, the higher version wins, and then the dead one, as in SWIM. Two nodes
 compare a checksum for each bucket of ids, and send the entries of the buckets that differ
 (anti-entropy: Demers et al., PODC 1987).
+
+Each node forgets the dead by its own clock. So that peers do not bring them back, checksums leave
+them out, and a death is stored only for a member that is listed.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from __future__ import annotations
 import hashlib
 import struct
 import zlib
+from collections.abc import Set
 from functools import lru_cache
 from typing import Annotated, NamedTuple
 
@@ -61,21 +65,28 @@ class _Row(NamedTuple):
 class Directory:
     """One node's copy of the directory.
 
+    Args:
+        me: this node's id; its own death is always stored, so that it can refute that.
+        banned: ids that are not listed; the caller may add to them.
+
     Attributes:
-        changes: grows with each new or replaced entry.
+        changes: grows with each new, replaced or forgotten entry.
         has_overflowed: a live member was left out for lack of room.
     """
 
-    def __init__(self, limit: int = MAX_ENTRIES) -> None:
+    def __init__(self, me: str, banned: Set[str], limit: int = MAX_ENTRIES) -> None:
+        self._me, self._banned = me, banned
         self.changes = 0
         self.has_overflowed = False
         self._room = limit
-        self._dead: dict[str, None] = {}
+        self._dead: dict[str, float | None] = {}  # when `prune` first saw each
         self._buckets: list[dict[str, _Row]] = [{} for _ in range(_BUCKETS)]
         self._checksums = [0] * _BUCKETS
 
-    def __len__(self) -> int:
-        return sum(map(len, self._buckets))
+    @property
+    def live_count(self) -> int:
+        """The number of members that are listed as alive."""
+        return sum(map(len, self._buckets)) - len(self._dead)
 
     def entries(self) -> list[Entry]:
         """Return all entries, dead ones included."""
@@ -95,6 +106,18 @@ class Directory:
         version = entry.incarnation, entry.refutation
         values = entry.node, *version, entry.is_dead, entry.name, entry.address
         self._store(_parse(msgpack.packb(values)))
+
+    def prune(self, now: float, dead_s: float) -> None:
+        """Forget the banned, and those dead for over `dead_s`. Call this periodically."""
+        for node, since in list(self._dead.items()):
+            if since is None:
+                self._dead[node] = now
+            elif now - since > dead_s:
+                self._remove(node)
+        for node in filter(self.find, self._banned):
+            self._remove(node)
+        if self._room:
+            self.has_overflowed = False
 
     def checksums(self) -> bytes:
         """Return the shortest message, which has no entries."""
@@ -134,9 +157,9 @@ class Directory:
             if known is row or known.precedence >= row.precedence:
                 return
             self._remove(node)
+        elif node in self._banned or (row.entry.is_dead and node != self._me):
+            return
         elif not self._room:
-            if row.entry.is_dead:
-                return
             if not self._dead:
                 self.has_overflowed = True
                 return
@@ -153,6 +176,7 @@ class Directory:
         self._dead.pop(node, None)
         self._checksums[row.bucket] ^= row.checksum
         self._room += 1
+        self.changes += 1
 
 
 def _bucket_of(node: str) -> int:
@@ -165,7 +189,8 @@ def _parse(data: bytes) -> _Row:
     precedence = entry.incarnation, entry.refutation, entry.is_dead
     # no CRC, since the same change in two entries would cancel out
     digest = hashlib.blake2b(msgpack.packb((entry.node, *precedence)), digest_size=4).digest()
-    return _Row(entry, data, precedence, _bucket_of(entry.node), int.from_bytes(digest))
+    checksum = 0 if entry.is_dead else int.from_bytes(digest)
+    return _Row(entry, data, precedence, _bucket_of(entry.node), checksum)
 
 
 def _unpack(data: bytes) -> object:

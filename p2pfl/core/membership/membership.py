@@ -77,6 +77,7 @@ class Membership:
         table: the members; others only read it, as caches do its `version`.
         live, alive, verified: see `MemberTable`.
         kept, banned: the ids given to `keep` and to `ban`.
+        overflowed_at: when the table last lacked room and had no dead member to evict.
         on_nack: see `FailureDetector`.
         is_vouched_for: whether another member says that it hears from this one.
     """
@@ -102,6 +103,7 @@ class Membership:
         self._expected_tick = math.inf
         self.banned: set[str] = set()
         self.kept: frozenset[str] = frozenset()
+        self.overflowed_at = -math.inf
         self._leaving = False
         self._join_budget_due, self._join_budget = -math.inf, JOINS_PER_INTERVAL
         self.live, self.alive, self.verified = members.live, members.alive, members.verified
@@ -309,11 +311,6 @@ class Membership:
         """Grows whenever `live`, `alive`, `verified` or `names` may have changed."""
         return self.table.version
 
-    @property
-    def is_full(self) -> bool:
-        """Whether a further member would have to replace another."""
-        return self._unkept_count() >= self._max_peers
-
     def last_heard(self, node: str) -> float:
         """Return the time of a member's last message, or -inf if there was none."""
         member = self._known.get(node)
@@ -487,8 +484,10 @@ class Membership:
         """
         if node == self._me or node in self.banned:
             return None
-        if len(self._known) >= self._max_peers and node not in self.kept and self.is_full:
+        if node not in self.kept and self._unkept_count() >= self._max_peers:
             evicted = next((dead for dead in self.table.dead if dead not in self.kept), None)
+            if evicted is None:
+                self.overflowed_at = now
             if evicted is None and is_direct:
                 unmet = (m.node for m in self._known.values() if m.direct_version == UNKNOWN)
                 evicted = next((other for other in unmet if other not in self.kept), None)

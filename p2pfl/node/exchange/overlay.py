@@ -1,10 +1,12 @@
 """Finds and keeps a node's neighbours when it cannot meet every member.
 
 Usually a node meets all members and applies the topology to them, and nothing here sends a byte.
-If its member table fills up, or discovery shows it too few, it begins to share a directory
+If its member table overflows, or discovery shows it too few, it begins to share a directory
 (`core/membership/directory.py`), and so does every node that it asks. It then applies the topology
 to the directory, and has the membership keep and probe the resulting neighbours. It reports the
 deaths of these, so every member is watched by its neighbours.
+
+A node with room for all members never waits for the directory, and drops it once it has met them.
 
 An entry is hearsay: a member gets models only once it has spoken to this node.
 """
@@ -32,7 +34,7 @@ from p2pfl.node.work import Spawn
 log = logging.getLogger(__name__)
 
 _FILLING_S = 30.0
-"""The longest wait for a new directory to stop growing, since members may join all the time."""
+"""The time that a new directory is given to fill; members may join all the time."""
 _SYNCS_MAX = 4
 """Comparisons in flight; more than one, so that a silent peer does not hold the directory up."""
 
@@ -57,25 +59,29 @@ class Overlay:
     _synced_changes: int = 0
     _plan_due: float = -math.inf
     _planned_for: object = None
-    _filling_until: float = -math.inf
     _size: int = 0
+
+    def __post_init__(self) -> None:
+        self._filling_until = self.rpc.clock() + _FILLING_S
 
     def tick(self) -> None:
         """Compare directories and choose the neighbours, when due. Call this periodically."""
         rpc, now = self.rpc, self.rpc.clock()
         if not self._is_of_use():
-            if self._directory is not None:
-                self._directory = self._planned_for = None
-                rpc.recorder.members(rpc.members.keep((), now))
-                self.partners.plan(None)
+            self._close(now)
             return
-        if self._directory is None and not (rpc.members.is_full or self._misses_members()):
+        if self._directory is None and not (self._lacks_room() or self._misses_members()):
             return
         directory = self._opened()
         interval_s = rpc.config.membership.probe_interval_s
         if now >= self._plan_due:
             self._plan_due = now + interval_s
+            self._add_own_knowledge(directory)
+            directory.prune(now, rpc.config.membership.forget_dead_after_s)
             self._plan_if_changed(directory, now)
+            if not self._lacks_room() and rpc.members.live() == rpc.members.verified():
+                self._close(now)
+                return
         has_news = directory.changes != self._synced_changes
         if (has_news or now >= self._sync_due) and len(self._syncing) < _SYNCS_MAX:
             self._synced_changes = directory.changes
@@ -86,9 +92,14 @@ class Overlay:
         """Behind NATs, a rule does better over the members in reach, if there is room for them."""
         if self.partners.rule.links_all:
             return False
-        rpc, reach = self.rpc, self.rpc.peers.reachability
-        has_room = len(rpc.members.table.known) < rpc.config.limits.max_peers
-        return not (has_room and (reach.indirect or reach.hosts or reach.outbound_only))
+        reach = self.rpc.peers.reachability
+        return not (reach.indirect or reach.hosts or reach.outbound_only) or self._lacks_room()
+
+    def _lacks_room(self) -> bool:
+        """Whether more members are listed than the table holds, or it has just overflowed."""
+        rpc = self.rpc
+        has_overflowed = rpc.clock() < rpc.members.overflowed_at + _FILLING_S
+        return has_overflowed or self._size > rpc.config.limits.max_peers + 1
 
     def _misses_members(self) -> bool:
         """Whether rumours alone name more members than can be probed at once."""
@@ -98,21 +109,32 @@ class Overlay:
 
     def _opened(self) -> Directory:
         if self._directory is None:
-            self._directory = Directory()
+            self._directory = Directory(self.rpc.me, self.rpc.members.banned)
             self._add_own_knowledge(self._directory)
-            if not self.partners.is_exact:  # a rule over some of the members gives other links
-                self._filling_until = self.rpc.clock() + _FILLING_S
-                self.partners.plan(())
+        if self._waits():
+            self._planned_for = None
+            self.partners.plan(())
         return self._directory
+
+    def _waits(self) -> bool:
+        """A starting node without room waits, since a rule over some members gives other links."""
+        is_starting = self.rpc.clock() < self._filling_until
+        return is_starting and not self.partners.is_exact and self._lacks_room()
+
+    def _close(self, now: float) -> None:
+        if self._directory is not None:
+            self._directory, self._planned_for, self._size = None, None, 0
+            self._keep([], now)
+            self.partners.plan(None)
 
     # --- choosing neighbours ---------------------------------------------------------------------
 
     def _plan_if_changed(self, directory: Directory, now: float) -> None:
-        self._add_own_knowledge(directory)
-        size_before, self._size = self._size, len(directory)
-        if now < self._filling_until and self._size > size_before:
-            return
-        self._filling_until = -math.inf
+        size_before, self._size = self._size, directory.live_count
+        if self._waits():
+            if self._size > size_before:
+                return
+            self._filling_until = -math.inf
         state = directory.changes, self.rpc.members.version, self.partners.rewirings
         if state != self._planned_for:
             self._planned_for = state
@@ -125,7 +147,7 @@ class Overlay:
         for one in members.entries():
             entry = directory.find(one.node)
             if one.status is DEAD:
-                if entry is not None and one.node in members.kept:
+                if entry and one.node in members.kept and not members.is_vouched_for(one.node):
                     directory.add(Entry(one.node, *one.version, True, entry.name, entry.address))
             elif one.name and (not entry or (entry.incarnation, entry.refutation) < one.version):
                 with suppress(WireError):
@@ -142,17 +164,27 @@ class Overlay:
         dead = {node for node, entry in entries.items() if entry.is_dead}
         for node in sorted(dead & met.keys()):
             rpc.recorder.members(members.on_failure(node, now))
-        unreached = {node for node in members.kept if members.status_of(node) is DEAD} - dead
-        absent = (dead - met.keys()) | unreached | members.banned
+        has_room = not self._lacks_room()
+        watched = entries.keys() if has_room else members.kept
+        unreached = {node for node in watched if members.status_of(node) is DEAD} - dead
+        absent = (dead - met.keys()) | unreached
         neighbours = self.partners.among(sorted(names.keys() - absent | {rpc.me}), names)
         kept = {*neighbours, *unreached}
         if dead:  # dead neighbours are retried too, which ends a partition
             kept |= dead.intersection(self.partners.among(sorted(names), names))
-        rumours = [_rumour(entries[node]) for node in sorted(kept & entries.keys())]
-        rpc.recorder.members(members.keep(rumours, now))
-        rpc.state.times.kept = members.kept
-        rpc.state.reply_cache.limit_peers = rpc.config.limits.max_peers + len(kept)
-        self.partners.plan(neighbours)
+        self._keep([_rumour(entries[node]) for node in sorted(kept & entries.keys())], now)
+        if has_room:
+            unknown = sorted(entries.keys() - dead - members.table.known.keys())
+            rumours = [_rumour(entries[node]) for node in unknown]
+            rpc.recorder.members(members.on_rumours(rumours, "", now))
+        # an unmet neighbour may be out of reach, so the members that were met serve meanwhile
+        self.partners.plan(None if has_room and set(neighbours) - met.keys() else neighbours)
+
+    def _keep(self, rumours: list[Rumour], now: float) -> None:
+        rpc = self.rpc
+        rpc.recorder.members(rpc.members.keep(rumours, now))
+        rpc.state.times.kept = rpc.members.kept
+        rpc.state.reply_cache.limit_peers = rpc.config.limits.max_peers + len(rumours)
 
     def _warn(self, directory: Directory) -> None:
         rpc, limit = self.rpc, self.rpc.config.limits.max_peers
@@ -176,6 +208,7 @@ class Overlay:
         rpc, peers = self.rpc, self.rpc.peers
         met = {node: rpc.members.addresses(node)[0] for node in peers.alive_first_hand()}
         avoided = self._syncing | peers.reachability.cannot_be_called() | peers.metered.keys()
+        avoided |= rpc.members.banned
         able = [
             (node, address)
             for node, address in (peers.last_addresses | met).items()
@@ -223,7 +256,7 @@ class Overlay:
         if not self._is_of_use():
             return
         message = packet.extensions.get(EXTENSION, b"")
-        if self._directory is None and not (message or self.rpc.members.is_full):
+        if self._directory is None and not (message or self._lacks_room()):
             return
         directory, peer = self._opened(), packet.sender
         if isinstance(packet.body, Probe):

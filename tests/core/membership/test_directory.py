@@ -14,8 +14,8 @@ def entry(number, **changes):
     return replace(Entry(f"{number:032x}", 1, 0, False, f"n{number}", "127.0.0.1:4000"), **changes)
 
 
-def holding(entries, **options):
-    directory = Directory(**options)
+def holding(entries, banned=frozenset(), **options):
+    directory = Directory(entry(1).node, banned, **options)
     for one in entries:
         directory.add(one)
     return directory
@@ -48,11 +48,31 @@ def test_a_full_directory_drops_the_dead_first_and_then_says_that_it_is_full():
     assert set(directory.entries()) == {entry(2), entry(3)}
 
 
+def test_a_peer_does_not_bring_back_the_dead_that_were_forgotten():
+    early, late = (holding([entry(2), entry(2, is_dead=True), entry(3)]) for _ in range(2))
+    for now, count in ((100, 2), (160, 2), (161, 1)):
+        early.prune(now, 60)
+        assert len(early.entries()) == count
+    assert early.checksums() == late.checksums()
+    early.add(entry(2, is_dead=True))
+    assert early.entries() == [entry(3)]
+
+
+def test_a_banned_member_leaves_for_good_and_frees_its_room():
+    banned = set()
+    directory = holding(map(entry, (2, 3, 4)), banned, limit=2)
+    banned.add(entry(2).node)
+    directory.prune(0, 60)
+    directory.add(entry(2, incarnation=2))
+    assert directory.entries() == [entry(3)]
+    assert not directory.has_overflowed
+
+
 @pytest.mark.parametrize(
     "row", [7, [], b"\xc1", msgpack.packb(["0" * 32, 1, 0, False, "a", "localhost:80"])]
 )
 def test_a_malformed_message_changes_nothing(row):
-    directory = Directory()
+    directory = holding([])
     valid = msgpack.packb(["1" * 32, 1, 0, False, "a", "127.0.0.1:80"])
     for message in (b"short", directory.checksums() + msgpack.packb([valid, row])):
         with pytest.raises(WireError):

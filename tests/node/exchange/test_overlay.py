@@ -1,10 +1,15 @@
 """A topology holds though nodes have no room for all members, or discover few of them."""
 
+import asyncio
+
 import networkx as nx
+import numpy as np
 import pytest
 
 from p2pfl import Scenario
+from p2pfl.core.wire.messages import Revocation
 from p2pfl.node.exchange import overlay
+from tests.node.swarm import virtual
 
 pytestmark = pytest.mark.slow
 
@@ -77,6 +82,22 @@ def test_behind_nats_each_site_stays_linked_to_the_node_that_all_can_reach():
     assert used(result, 12) == links(nx.compose(*rings))
 
 
+@pytest.mark.extended
+def test_a_neighbour_out_of_reach_is_not_listed_as_dead_while_others_vouch_for_it(monkeypatch):
+    vouched, add_knowledge = [], overlay.Overlay._add_own_knowledge
+
+    def noted(self, directory):
+        before = set(directory.entries())
+        add_knowledge(self, directory)
+        deaths = [one.node for one in set(directory.entries()) - before if one.is_dead]
+        vouched.extend(filter(self.rpc.members.is_vouched_for, deaths))
+
+    monkeypatch.setattr(overlay.Overlay, "_add_own_knowledge", noted)
+    result = run("ring", 24, max_peers=8, sees=None, sites=[[f"n{at}"] for at in range(5, 17)])
+    assert nx.is_connected(result.graph(12))
+    assert vouched == []
+
+
 def test_robust_mode_says_that_it_may_not_keep_a_rule():
     result = run("torus", 8, node={"fault_model": "byzantine"})
     assert any("raise limits.max_peers from 3" in text for text in result.trace.warnings)
@@ -84,12 +105,55 @@ def test_robust_mode_says_that_it_may_not_keep_a_rule():
 
 def test_a_swarm_beyond_the_directory_is_warned(monkeypatch):
     directory = overlay.Directory
-    monkeypatch.setattr(overlay, "Directory", lambda: directory(limit=8))
+    monkeypatch.setattr(overlay, "Directory", lambda *given: directory(*given, limit=8))
     assert any("the topology is not kept" in text for text in run("ring", 6).trace.warnings)
+
+
+def test_nodes_with_room_mix_at_once_and_drop_the_directory_when_all_have_met(monkeypatch):
+    times, begin = [], overlay.Overlay._begin_sync
+
+    def noted(self, directory):
+        times.append(self.rpc.clock())
+        begin(self, directory)
+
+    monkeypatch.setattr(overlay.Overlay, "_begin_sync", noted)
+    result = run("ring", 24, max_peers=1024, sees=4)
+    assert nx.number_of_isolates(result.graph(until=2)) == 0
+    assert max(times) < 18
+
+
+@virtual
+async def test_the_directory_forgets_the_dead_and_the_denied(swarm):
+    def start(number):
+        swarm.start_averaging(
+            f"{number:x}",
+            np.zeros(4, np.float32),
+            step_s=1,
+            topology="ring",
+            limits={"max_peers": 2},
+            membership={"forget_dead_after_s": 20},
+        )
+
+    for number in range(1, 13):
+        start(number)
+        await asyncio.sleep(4)
+        if number > 7:
+            swarm.nodes[f"{number - 7:x}"].skip_shutdown()
+            await swarm.stop(f"{number - 7:x}")
+    denied, *staying = list(swarm.nodes.values())[5:]
+    for node in staying:
+        node.trust.deny(Revocation(denied.rpc.me, 0, b""))
+    await asyncio.sleep(70)
+    ids = [node.rpc.me for node in staying]
+    for at, node in enumerate(staying):
+        (rider,) = (one for one in node.rpc.riders if isinstance(one, overlay.Overlay))
+        assert sorted(entry.node for entry in rider._directory.entries()) == ids
+        assert node.members.kept == {ids[at - 1], ids[(at + 1) % len(ids)]}
+        assert {*node.initiator.partners.neighbours()} == node.members.kept
 
 
 def test_nodes_that_meet_everybody_keep_no_directory(monkeypatch):
     monkeypatch.delattr(overlay, "Directory")
-    result = run("ring", 4, max_peers=1024, sees=None)
+    result = run("ring", 4, max_peers=NODES - 1, sees=None)
     assert used(result) == links(RING)
     assert result.trace.notes == ()
