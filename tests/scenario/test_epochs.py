@@ -82,3 +82,11 @@ def test_the_baselines_and_a_member_without_data_end_too(file):
 def test_epochs_that_a_setting_rules_out_need_a_duration(file):
     with pytest.raises(ConfigError, match="'duration' is missing, and the task's epochs = 3 do no"):
         Swarm(file, nodes=2, node={"seal": False}).run()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("max_peers", "seconds"), [(1, 2), (1, 8), (3, 2)])
+def test_a_run_without_room_for_all_members_gets_a_note(file, max_peers, seconds):
+    keys = {"node": {"limits": {"max_peers": max_peers}}, "duration": {"seconds": seconds}}
+    trace = play(Scenario(nodes=4, task=file, topology="ring", compute={"step_s": 0.1}, **keys))
+    assert any("unless limits.max_peers holds" in note for note in trace.notes) == (max_peers < 3)

@@ -63,8 +63,8 @@ def _of_comparison(trace: Trace) -> Iterator[str]:
     scenario, node = trace.scenario, trace.scenario.node
     is_own = scenario.measure.model == "own"
     if any(member.epochs for member in trace.members.values()):
-        if node.limits.max_peers < scenario.nodes - 1 and not trace.has_ended:
-            yield "a run by epochs may never end unless limits.max_peers has room for all nodes"
+        if node.limits.max_peers < scenario.nodes - 1:
+            yield "a run by epochs may stall or end partial unless limits.max_peers holds all nodes"
         if is_own:
             yield "measure.model is meant for gossip; a run by epochs ends with one common model"
     elif node.preset == "ad-psgd" and trace.steps:
