@@ -105,10 +105,12 @@ def show(
         measured = shape(rule, members)
     if path is not None:
         with progress_note(f"drawing {len(members):,} nodes", quiet=quiet):
+            from p2pfl.lan.topology_files import load_labels
             from p2pfl.scenario.plots import plot_topology
 
+            figure = plot_topology(rule, members, measured, name, load_labels(rule_or_file))
             try:
-                plot_topology(rule, members, measured, name).savefig(path, facecolor="white")
+                figure.savefig(path, facecolor="white")
             except OSError as error:
                 fix = "give another --out, or --no-picture"
                 raise ConfigError(f"{path}: cannot be written: {error.strerror}; {fix}") from None

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ import networkx as nx
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties, findfont, get_font
 from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
 from numpy.typing import NDArray
 
@@ -52,6 +53,12 @@ _BASELINES = {
 def _escape(text: str, most: int) -> str:
     """Truncate user text and escape it for matplotlib."""
     return (text if len(text) <= most else f"{text[: most - 1]}…").replace("$", r"\$")
+
+
+def _is_in_font(label: str) -> bool:
+    """Whether the font has all its characters; matplotlib draws others as boxes, and warns."""
+    font = get_font(findfont(FontProperties()))
+    return all(font.get_char_index(ord(character)) for character in label)
 
 
 # --- a run --------------------------------------------------------------------------------------
@@ -157,8 +164,13 @@ def _distance(columns: dict[str, Floats], axes: Axes) -> None:
 def _label(trace: Trace, axes: Axes) -> None:
     """Label the marks above the curves, skipping labels that do not fit."""
     free = [0.0] * _ROWS
+    labels = trace.node_labels
+    illegible = [name for name, label in labels.shown.items() if not _is_in_font(label)]
     for mark in trace.marks:
-        text = _escape(mark.text, 40)
+        text = mark.text
+        for name in illegible:
+            text = text.replace(labels.title(name), name)
+        text = _escape(text, 40)
         width = _CHARACTER * (len(text) + 2)
         begin = max(0.0, min(mark.at / (trace.seconds or 1.0), 1 - width))
         row = next((row for row in range(_ROWS) if free[row] <= begin), None)
@@ -195,7 +207,11 @@ def layout(topology: Rule, graph: nx.Graph) -> Floats:
 
 
 def plot_topology(
-    topology: Rule, members: Sequence[str], measured: Shape, name: str = ""
+    topology: Rule,
+    members: Sequence[str],
+    measured: Shape,
+    name: str = "",
+    drawn: Mapping[str, str] | None = None,
 ) -> Figure:
     """Plot the graph of a topology rule, titled with its metrics.
 
@@ -204,6 +220,7 @@ def plot_topology(
         members: n >= 1 ids, sorted; an edge list's are named in the picture, others numbered.
         measured: the rule's shape on these members.
         name: the title; the rule's text if empty.
+        drawn: the labels of an edge list's vertices.
     """
     graph = nx.from_numpy_array(adjacency(topology, members))
     positions = layout(topology, graph)
@@ -234,7 +251,8 @@ def plot_topology(
     if len(graph) <= _NAMES:
         names = members if topology.links else [str(node) for node in graph]
         above = positions + np.array([0, np.ptp(positions, axis=0).max() * dot / 900])
-        labels = {node: _escape(one, 14) for node, one in enumerate(names)}
+        legible = {vertex: label for vertex, label in (drawn or {}).items() if _is_in_font(label)}
+        labels = {node: _escape(legible.get(one, one), 14) for node, one in enumerate(names)}
         nx.draw_networkx_labels(
             graph, above, labels, font_size=9, verticalalignment="bottom", ax=axes
         )

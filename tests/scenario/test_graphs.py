@@ -11,6 +11,7 @@ import pytest
 from pydantic import ValidationError
 
 from p2pfl import Scenario
+from p2pfl.cli.topology import show
 from p2pfl.errors import ConfigError
 from p2pfl.lan.device import Memory
 from p2pfl.lan.topology_files import load_rule
@@ -77,6 +78,21 @@ def test_labels_hold_in_a_later_drawing_with_other_ids(tmp_path):
     result = scenario(topology=first, faults={"events": [{"at": 1, "topology": later}]}).run()
     assert result.graph(until=1, labels=True).degree["hub"] == 3
     assert result.graph(since=1.1, labels=True).degree["Küche"] == 3
+
+
+@pytest.mark.slow
+def test_plots_show_labels_as_text_unless_the_font_lacks_them(tmp_path, monkeypatch):
+    figures = pytest.importorskip("matplotlib.figure")
+    path = drawn_star(tmp_path / "a.graphml", "$hub^$", "网关", "Küche", "c")
+    figure = scenario(topology=path, churn=killing("n1-n2")).run().plot(tmp_path / "run.png")
+    assert r"\$hub^\$ (n1), n2 killed" in [text.get_text() for text in figure.axes[0].texts]
+
+    texts = []
+    monkeypatch.setattr(
+        figures.Figure, "savefig", lambda self, *_, **__: texts.extend(self.axes[0].texts)
+    )
+    show([str(path), "--out", str(tmp_path / "graph.png")], standalone_mode=False)
+    assert {text.get_text() for text in texts} >= {r"\$hub^\$", "n1", "Küche", "c"}
 
 
 def test_a_label_never_takes_the_name_of_another_node(tmp_path):
