@@ -162,6 +162,8 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
             "build it alike on both (a fixed seed, if it is random) and give a new state "
             "directory, or exclude it with shared(name) if each node is meant to have its own"
         )
+        if "activation_post_process" in pair[0].name or "fake_quant" in pair[0].name:
+            fix = "after the run, reset the observers and calibrate them on the same batches"
         return Verdict(Kind.DRAW not in found, f"other values in {pair[0].name}; {fix}")
     if pair := found.get(Kind.LABELS):
         return Verdict(

@@ -58,6 +58,16 @@ def to_arrays(name: str, tensor: Tensor) -> dict[str, NDArray[Any]]:
     }
 
 
+def copied_arrays(name: str, tensor: Tensor) -> dict[str, NDArray[Any]]:
+    """As `to_arrays`, in memory of their own.
+
+    Torch cannot resize a tensor that numpy has ever viewed, and quantisation's observers need that.
+    """
+    if is_viewable(tensor) and not is_quantized(tensor):
+        return to_arrays(name, tensor.detach().clone(memory_format=torch.contiguous_format))
+    return {key: array.copy() for key, array in to_arrays(name, tensor).items()}
+
+
 def from_arrays(arrays: State, name: str) -> Tensor:
     """The tensor that `to_arrays` stored, on the CPU and in memory of its own."""
     if name in arrays:

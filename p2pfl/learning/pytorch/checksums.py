@@ -26,7 +26,8 @@ _BYTES_AT_ONCE = 64 * PIECE_BYTES
 def checksums(data: Tensor) -> list[int]:
     """Return a checksum for each `PIECE_BYTES` of (n,) uint8; only these leave the device."""
     if data.is_cpu:  # each cycle checks many small pieces, and numpy's calls cost far less
-        words = _in_words(data).numpy().view(np.int32)
+        # after `numpy()`, torch could never resize the tensor again
+        words = np.from_dlpack(_in_words(data)).view(np.int32)
         pieces = (words[at] for at in chunks(len(words), _PIECE_WORDS))
         return [int(piece @ _FACTORS[: len(piece)]) for piece in pieces]
     return checksums_on_device(data).tolist()

@@ -10,7 +10,7 @@ import logging
 from collections.abc import Collection
 
 from p2pfl.core.parameters.sparse import shape_of, tensor_names
-from p2pfl.learning.pytorch.arrays import from_arrays, to_arrays
+from p2pfl.learning.pytorch.arrays import copied_arrays, from_arrays
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
 from p2pfl.ports import MODEL, TIED, State, pack_json, unpack_json, with_prefix
@@ -59,9 +59,9 @@ class LocalTensors:
         self.follow_changes(is_thorough=is_thorough)
         tensors = {name: self._tensors[name] for name in self._saved if self._tensors.has(name)}
         state = {
-            key: array.copy()
+            key: array
             for name, tensor in tensors.items()
-            for key, array in to_arrays(MODEL + name, tensor).items()
+            for key, array in copied_arrays(MODEL + name, tensor).items()
         }
         if reshaped := [n for n, one in tensors.items() if one.shape != self._first_shapes.get(n)]:
             state[RESHAPED] = pack_json(reshaped)

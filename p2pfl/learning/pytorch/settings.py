@@ -227,7 +227,7 @@ def _checksum(tensor: Tensor) -> list[int]:
 
 
 def _sample(tensor: Tensor) -> NDArray[np.float64]:
-    return torch.real(tensor.detach().reshape(-1)[:SAMPLED_VALUES].cpu()).double().numpy()
+    return torch.real(tensor.detach().reshape(-1)[:SAMPLED_VALUES].cpu().clone()).double().numpy()
 
 
 def _sketch(values: NDArray[np.float64]) -> tuple[float, ...]:

@@ -183,7 +183,13 @@ class ModuleWeights:
         if out is None:
             out = np.empty(self.layout.size, np.float32)
         for name, view in self._each(out):
-            view.copy_(self[name.removesuffix(SQRT)])
+            tensor = self[name.removesuffix(SQRT)]
+            if tensor.numel() > view.numel() and name in self._measured:
+                raise TaskError(
+                    f"the buffer '{name}' has grown to {tuple(tensor.shape)}, so it cannot be "
+                    "averaged; exclude it with shared(name), or run a batch in model()"
+                )
+            view.copy_(tensor)
             if name.endswith(SQRT):
                 view.sqrt_()
         return out
