@@ -18,6 +18,8 @@ class Draw(NamedTuple):
         data: "images" are Fashion-MNIST, and a "table" has made-up measurements.
         is_raw: the inputs are not standardised.
         norm: "slow-batch" is BatchNorm with a momentum of 0.01, as in models ported from Keras.
+        has_site_columns: the model normalises a table's columns first. One further column is
+            constant at each device, and another at the first device only.
     """
 
     model: str
@@ -36,12 +38,14 @@ class Draw(NamedTuple):
     slowness: tuple[float, ...]
     mbit: float
     latency_s: float
+    has_site_columns: bool = False
 
     def __str__(self) -> str:
         task = "regression" if self.is_regression else "classes"
         speeds = "unequal " if len(self.slowness) > 1 else ""
         return (
-            f"{self.model}, {self.norm} norm, {task} of {'raw ' * self.is_raw}{self.data}; "
+            f"{self.model}, {self.norm} norm, {task} of {'raw ' * self.is_raw}{self.data}"
+            f"{' with site columns' * self.has_site_columns}; "
             f"{self.optimizer} {self.rate} {self.schedule}, {self.steps} x {self.batch_size}; "
             f"{self.devices} {speeds}devices, {self.split}; steps of {1000 * self.step_s:g} ms, "
             f"{self.mbit} Mbit/s, latency {1000 * self.latency_s:g} ms"
@@ -58,7 +62,7 @@ def draw(number: int) -> Draw:
     model = pick("shallow", "deep", "convolutional", "residual", "recurrent", "attention")
     data = pick("images", "table") if model in ("shallow", "deep", "residual") else "images"
     optimizer = pick("sgd", "sgd", "adam", "adamw")
-    return Draw(
+    script = Draw(
         model=model,
         norm=pick("no", "layer", "group", "instance", "rms", "slow-batch", *["batch"] * 6),
         data=data,
@@ -76,3 +80,5 @@ def draw(number: int) -> Draw:
         mbit=pick(2, 25, 100),
         latency_s=pick(0, 0.002, 0.02),
     )
+    is_suited = data == "table" and script.norm.endswith("batch")
+    return script._replace(has_site_columns=is_suited and pick(False, True))

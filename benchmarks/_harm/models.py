@@ -73,7 +73,9 @@ def model_of(draw: Draw) -> nn.Module:
                 layers.append(Residual(*convolution(16, 16), *convolution(16, 16)[:-1]))
             layers += [*convolution(16, _WIDTH), nn.AdaptiveAvgPool2d(1), nn.Flatten()]
         case _:
-            layers = [nn.Flatten(), *dense(COLUMNS if draw.data == "table" else _SIDE**2)]
+            inputs = COLUMNS + 2 * draw.has_site_columns if draw.data == "table" else _SIDE**2
+            first = _norm(draw.norm, inputs) if draw.has_site_columns else nn.Flatten()
+            layers = [first, *dense(inputs)]
             for _ in range(0 if draw.model == "shallow" else 2):
                 block = [*dense(), *dense()]
                 layers += [Residual(*block[:-1])] if draw.model == "residual" else block

@@ -27,6 +27,11 @@ def _table(rows: int, *, is_regression: bool) -> tuple[Tensor, Tensor, Tensor]:
     return x, outputs.argmax(1), outputs.argmax(1)
 
 
+def _with_site_columns(x: Tensor, sites: Tensor, *, is_raw: bool) -> Tensor:
+    """Add each site's year, and a second reading of the first column, which site 0 lacks."""
+    return torch.column_stack([x, sites + 2019.0 * is_raw, x[:, 0] * (sites > 0)])
+
+
 def data_of(draw: Draw, seed: int) -> Data:
     torch.manual_seed(seed)
     rows = _TRAIN_ROWS + _TEST_ROWS
@@ -40,6 +45,17 @@ def data_of(draw: Draw, seed: int) -> Data:
     train, test = slice(_TRAIN_ROWS), slice(_TRAIN_ROWS, None)
     data = dealt((x[train], groups[train]), (x[test], y[test]), draw.split, draw.devices, seed)
     train_x, test_x = (one * deviation + mean if draw.is_raw else one for one, _ in data[:2])
+    if draw.has_site_columns:
+        sites = torch.empty(_TRAIN_ROWS)
+        for rank, shard in enumerate(data.shards):
+            sites[shard] = rank
+        # a test row is of its scanner's site, or else of the site of a training row of its group
+        test_sites = torch.arange(float(_TEST_ROWS)) % draw.devices
+        for group in groups.unique() if draw.split != "scanners" else ():
+            among, is_in = sites[groups[train] == group], groups[test] == group
+            test_sites[is_in] = among[torch.randint(len(among), (int(is_in.sum()),))]
+        train_x = _with_site_columns(train_x, sites, is_raw=draw.is_raw)
+        test_x = _with_site_columns(test_x, test_sites, is_raw=draw.is_raw)
     return Data((train_x, y[train]), (test_x, y[test]), data.shards)
 
 
