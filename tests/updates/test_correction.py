@@ -41,9 +41,9 @@ class Site:
                     self.step()
                     swarm.step()
                 with swarm.together():
-                    assert "forward" not in vars(self.model)
+                    assert type(self.model.running_mean) is torch.Tensor
                     self.met.append(copy.deepcopy(self.model).eval()(self.x).mean().item())
-        assert "forward" not in vars(self.model)
+        assert type(self.model.running_mean) is torch.Tensor
         self.warnings = swarm.status()["warnings"]
         return self
 
@@ -63,10 +63,53 @@ def test_members_train_the_model_that_is_saved_and_no_gradient_is_clipped():
 
 
 @pytest.mark.slow
-def test_equal_data_get_no_correction_and_no_warning():
-    a, _ = Loops().together(a=Site("a", 8, epochs=1), b=Site("b", 8, epochs=1))
+def test_iid_data_leave_the_layers_untouched_and_get_no_warning():
+    class Drawing(Site):
+        def step(self):
+            assert type(self.model.running_mean) is torch.Tensor
+            assert "forward" not in vars(self.model)
+            self.x = 8 + torch.randn(32, 1)
+            super().step()
+
+    torch.manual_seed(0)
+    a, _ = Loops().together(a=Drawing("a", 8, epochs=2), b=Drawing("b", 8, epochs=2))
     assert max(map(abs, a.means)) < 0.002
     assert not any("BatchNorm" in one for one in a.warnings)
+
+
+@pytest.mark.slow
+def test_a_column_that_is_constant_at_each_site_is_saved_with_its_pooled_statistics():
+    a, b = Site("a", 0, epochs=1), Site("b", 0, epochs=1)
+    a.x[:], b.x[:] = 2019, 2021
+    Loops(signs=True).together(a=a, b=b)
+    assert [a.means[-1], *a.met, *b.met] == pytest.approx([-1, -1, 1], abs=0.02)
+    assert a.model.running_var.item() == pytest.approx(1, abs=0.02)
+
+
+@pytest.mark.slow
+def test_meetings_after_each_step_do_not_hide_a_difference():
+    def train(site):
+        site.model.momentum = 0.01
+        with join(site.model, site.optimizer, **site.options) as swarm:
+            for _ in swarm.steps(30, every=1, wait_for=2):
+                site.step()
+                swarm.step()
+                with swarm.together():
+                    pass
+        return site.means[-1]
+
+    found = Loops().together(a=lambda: train(Site("a", 0)), b=lambda: train(Site("b", 8)))
+    assert found == pytest.approx([-0.8, 0.8], abs=0.04)
+
+
+@pytest.mark.slow
+def test_a_layer_with_a_kernel_of_its_own_trains_on_with_one_warning():
+    a, b = Site("a", 0, epochs=1), Site("b", 8, epochs=1)
+    tensors = *a.model.parameters(), a.model.running_mean, a.model.running_var
+    a.model.forward = lambda x: torch.batch_norm(x, *tensors, a.model.training, 0.5, 1e-5, False)
+    Loops().together(a=a, b=b)
+    assert [a.means[-1], b.means[-1]] == pytest.approx([0, 0.8], abs=0.04)
+    assert [sum("cannot be corrected" in w for w in one.warnings) for one in (a, b)] == [1, 0]
 
 
 def test_a_member_alone_keeps_the_bits_of_its_plain_script():

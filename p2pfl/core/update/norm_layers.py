@@ -11,9 +11,11 @@ class BatchNorms(Protocol):
     """The layers that normalise by their batch in training, with so many `channels` each."""
 
     channels: list[int]
+    is_bypassed: bool
+    """In the latest statistics, a layer has trained without the correction that was set."""
 
     def apply(self) -> None:
-        """Measure and correct their batches from now on."""
+        """Measure their batches until `take_statistics`, and correct them after `correct_by`."""
 
     def remove(self) -> None:
         """Undo `apply`, but keep the measurements and the correction."""
@@ -22,7 +24,11 @@ class BatchNorms(Protocol):
         """Return their inputs' means and deviations since the last call, (2, all channels)."""
 
     def correct_by(self, correction: Vector) -> None:
-        """Set the shifts and the scales of the normalised batches, (2, all channels)."""
+        """Set the correction, (4, all channels); before the first call, the layers are only read.
+
+        Its rows are the shift and the scale of the normalised batches, and the slope and the
+        intercept that lead from a batch's variance to the pooled one.
+        """
 
 
 class NormLayers(Protocol):

@@ -18,7 +18,7 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -316,10 +316,12 @@ class TorchLearner(Learner):
         rates = []
         losses = []
         pushed = 0.0
+        norms = self._weights.norm_layers and self._weights.norm_layers.batch_norms
         try:
             with (
                 seeded(int(self._rng.integers(1 << 63)), self._device.device),
                 self._device.allocating(*_MOMENTS),
+                norms.meter.confined() if norms else nullcontext(),
             ):
                 for done in range(1, steps + 1):
                     optimizer.follow_plan(done - 1)

@@ -90,8 +90,8 @@ class OwnSteps:
         """Put the local weights back into the model, in case it shows others."""
         if self._retried_at is None:
             self._retried_at = self._run.progress.trained.batches
-        self.statistics.resume()
         self.model.on_step()
+        self.statistics.resume()
 
     def prepare_next_step(self) -> None:
         """Correct or freeze BatchNorm, and go to the common model if that is due."""
@@ -212,8 +212,8 @@ class OwnSteps:
 
     def put_back(self) -> None:
         """Undo `show`."""
-        self.statistics.resume()
         self.model.put_back()
+        self.statistics.resume()
 
     def report(self, found: Evaluation) -> None:
         """Record an evaluation of the model that the program holds, or was last shown."""

@@ -1,8 +1,8 @@
 """Keeps this member's BatchNorm layers corrected towards the statistics of all members.
 
 In training, each member normalises by its own batches, while the saved model normalises by the
-statistics of all. If those differ, nobody has trained the model that is saved. With IID data the
-correction is about zero, so nothing has to decide whether it is needed.
+statistics of all. If those differ, nobody has trained the model that is saved. The layers are left
+alone until they do. From then on they stay corrected, since a switch may compile a model anew.
 
 `rules/local/norm_correction.py` computes it, and `learning/pytorch/corrected_norms.py` applies it.
 """
@@ -19,12 +19,21 @@ from p2pfl.updates.training.weighing import data_shares
 
 _SPAN_BATCHES = 10
 """Statistics are measured over so many batches per member."""
+_EARLY_BATCHES = 100
+"""Until then spans are half as long, or the first steps' fast drift would hide differences."""
 _BYTES_SHARE = 0.08
-"""They may take so much on top of the bytes that the pace allows a member's updates."""
+"""Statistics may take so much on top of the bytes that the pace allows a member's updates."""
+_NEGLIGIBLE = 0.2
+"""No channel's shift exceeds this, nor its change of scale, while the members' statistics agree."""
 _TRY_FREEZING = (
     "the members' BatchNorm statistics differ much, and are corrected. If they have separate "
-    "classes, train.freeze_batchnorm = true may score higher, but it can ruin a run with raw "
-    "inputs, a deep network or a high learning rate; compare both"
+    "classes or unlike sensors, train.freeze_batchnorm = true may score higher, but it can ruin a "
+    "run with raw inputs, a deep network or a high learning rate; compare both"
+)
+_BYPASSED = (
+    "the members' BatchNorm statistics differ, but a layer runs where it cannot be corrected, as "
+    "in TorchScript or a kernel of its own, so the result may score poorly; try "
+    "train.freeze_batchnorm = true"
 )
 
 
@@ -39,13 +48,15 @@ class Correction:
         self._begin = 0  # of the span that is being measured
         self._unsent: BatchStatistics | None = None
         self._debt_bytes = 0.0
-        self._is_on = False
+        self._is_on = self._has_differed = False
 
     def follow(self) -> None:
         """Call after each step, before its update is made."""
         handoff, work = self._handoff, self._handoff.progress.work
         # The progress would not do as a clock, since it stands still while a newcomer catches up.
         now, span = sum(one.batches for one in work.values()), _SPAN_BATCHES * len(work)
+        if now < _EARLY_BATCHES * len(work):
+            span //= 2
         was_on, self._is_on = self._is_on, handoff.remedies.corrects and not handoff.is_alone
         if not (self._is_on and was_on) or now < self._begin:
             self._begin = now
@@ -70,8 +81,15 @@ class Correction:
         present = {
             key: shares[key] for key in shares if key == handoff.me or key in handoff.present
         }
-        self._layers.correct_by(correction := self._rule.correction(present))
-        if self._rule.spread(correction) > DIFFERENT:
+        correction = self._rule.correction(present)
+        shift, scale, *_ = correction
+        self._has_differed |= max(abs(shift).max(), abs(scale - 1).max()) > _NEGLIGIBLE
+        if not self._has_differed:
+            return
+        self._layers.correct_by(correction)
+        if self._layers.is_bypassed:
+            self._node.progress.warn_once(_BYPASSED)
+        elif self._rule.spread(correction) > DIFFERENT:
             self._node.progress.warn_once(_TRY_FREEZING)
 
     def for_update(self, nbytes: int) -> BatchStatistics | None:
@@ -80,11 +98,11 @@ class Correction:
         if self._debt_bytes or self._unsent is None:
             return None
         statistics, self._unsent = self._unsent, None
-        self._debt_bytes = len(statistics.values)
+        self._debt_bytes = len(statistics.values) + len(statistics.means)
         return statistics
 
     def resume(self) -> None:
-        """Correct the next forward passes, if the run says so."""
+        """Measure and correct the next forward passes, if the run says so."""
         if self._is_on:
             self._layers.apply()
         else:

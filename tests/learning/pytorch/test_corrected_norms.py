@@ -10,9 +10,10 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from p2pfl.learning.pytorch.corrected_norms import CorrectedNorms
+from p2pfl.updates.rules.local.norm_correction import NormCorrection
 
 X = torch.tensor([[1.0, 10], [3, 30]]).repeat(500, 1)
-SHIFT_AND_SCALE = np.float32([[1, -1], [0.5, 2]])
+CORRECTION = np.float32([[1, -1], [0.5, 2], [4, 0.25], [0, 0]])
 CORRECTED = torch.tensor([[0.5, -3], [1.5, 1]])
 
 
@@ -23,8 +24,8 @@ class WithActivation(nn.BatchNorm1d):
 
 def corrected(layer):
     norms = CorrectedNorms([layer])
+    norms.correct_by(CORRECTION)
     norms.apply()
-    norms.correct_by(SHIFT_AND_SCALE)
     return norms
 
 
@@ -63,10 +64,62 @@ def test_copies_are_plain_and_so_is_the_layer_afterwards():
     names = set(vars(layer := nn.BatchNorm1d(2)))
     norms = corrected(layer)
     assert b"p2pfl" not in pickle.dumps(layer)
-    assert set(vars(copy.deepcopy(layer))) == names
-    assert "forward" not in vars(layer._replicate_for_data_parallel())
-    norms.remove()
+    assert type(copy.deepcopy(layer).running_mean) is torch.Tensor
+    assert type(layer.state_dict()["running_mean"]) is torch.Tensor
     assert set(vars(layer)) == names
+    norms.remove()
+    assert (type(layer.running_mean), vars(layer.running_mean)) == (torch.Tensor, {})
+
+
+def test_a_clone_by_attributes_is_corrected_and_uses_its_own_parameters():
+    corrected(layer := nn.BatchNorm1d(2))
+    clone = object.__new__(type(layer))
+    clone.__dict__ = vars(layer) | {"_parameters": {"weight": 2 * layer.weight, "bias": None}}
+    assert_near(clone(X), 2 * CORRECTED)
+
+
+@pytest.mark.parametrize("momentum", [0.01, 0.1, 1, None])
+def test_plain_layers_are_measured_without_what_else_writes_their_statistics(momentum):
+    norms = CorrectedNorms([layer := nn.BatchNorm1d(2, momentum=momentum)])
+    for _ in range(2):
+        layer(7 * X)
+        norms.apply()
+        layer(X), layer(X)
+        norms.remove()
+    norms.apply()
+    layer(7 * X)
+    with norms.meter.confined():
+        layer(X)
+    layer(7 * X)
+    assert type(layer.running_mean) is torch.Tensor
+    assert norms.take_statistics() == pytest.approx(np.array([[2, 20], [1, 10]]), rel=0.01)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_running_statistics_are_the_pooled_ones_and_compute_what_was_trained(seed):
+    rng, sites, channels = np.random.default_rng(seed), 2 + seed % 3, 60
+    unit, shares = 10 ** rng.uniform(-3, 4, channels), rng.dirichlet([3] * sites)
+    means = unit * (rng.choice([0, 2000], channels) + rng.permutation(sites)[:, None])
+    deviations = unit * rng.choice([0, 0.01, 1, 5], (sites, channels))
+    rows = torch.tensor(means[:, None] + deviations[:, None] * np.resize([-1, 1], (128, 1)))
+    layers = [nn.BatchNorm1d(channels, momentum=0.5).double() for _ in rows]
+    members = [(CorrectedNorms([one]), NormCorrection([channels])) for one in layers]
+    for span in range(32):
+        sent, trained = [], []
+        for (norms, rule), layer, x in zip(members, layers, rows, strict=True):
+            norms.apply()
+            trained.append(layer(x))
+            sent.append(rule.record_own(span, span + 1, norms.take_statistics()))
+        for at, (norms, rule) in enumerate(members):
+            for peer in set(range(sites)) - {at}:
+                rule.compare(peer, sent[peer])
+            norms.correct_by(rule.correction(dict(enumerate(shares))))
+    mean = shares @ means
+    variance = shares @ (deviations**2 + (means - mean) ** 2) + 1e-5
+    for layer in layers:
+        assert (abs(layer.running_mean.numpy() - mean) < 0.02 * variance**0.5).all()
+        assert layer.running_var.numpy() + 1e-5 == pytest.approx(variance, rel=0.03)
+        assert torch.allclose(layer.eval()(rows.flatten(0, 1)), torch.cat(trained), atol=0.05)
 
 
 @pytest.mark.slow
@@ -82,16 +135,18 @@ def test_a_script_can_export_its_model_in_mid_run():
 
 
 @pytest.mark.slow
-def test_a_model_that_is_compiled_already_is_compiled_only_once_more():
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+def test_a_model_that_is_compiled_already_is_compiled_only_once_more(has_checkpoint):
     torch.compiler.reset()
     model = nn.Sequential(nn.BatchNorm1d(2, momentum=1.0))
-    compiled = torch.compile(model, backend="aot_eager", fullgraph=True)
+    forward = (lambda x: checkpoint(model, x, use_reentrant=False)) if has_checkpoint else model
+    compiled = torch.compile(forward, backend="aot_eager", fullgraph=True)
     compiled(X)
     norms = corrected(model[0])
     assert_near(compiled(X), CORRECTED)
     norms.remove()
     norms.apply()
-    norms.correct_by(2 * SHIFT_AND_SCALE)
+    norms.correct_by(CORRECTION * np.float32([[2], [2], [0.25], [1]]))
     with torch.compiler.set_stance("fail_on_recompile"):
         assert_near(outputs := compiled(X), 2 * CORRECTED)
     outputs.sum().backward()

@@ -68,13 +68,15 @@ def refused():
 
 def test_batch_statistics_are_signed_apart_so_that_an_older_node_can_check_the_rest(sites):
     a, b, _ = sites
-    data = pack_update(Entry(b.key, 1, 1), Content(), BatchStatistics(0, 20, b"true"))
+    data = pack_update(Entry(b.key, 1, 1), Content(), BatchStatistics(0, 20, b"true", means=b"too"))
     update = unpack_update(b.authorship.signed_update(RUN, ORIGIN, data))
     assert a.can_take(update)
     assert a.can_take(unpack_update(pack(update[:3])))
-    forged = update.batch_statistics._replace(values=b"fake")
-    with refused():
-        a.can_take(update._replace(batch_statistics=forged))
+    assert a.can_take(unpack_update(pack((*update[:3], update.batch_statistics[:4]))))
+    for field in ("values", "means"):
+        forged = update.batch_statistics._replace(**{field: b"fake"})
+        with refused():
+            a.can_take(update._replace(batch_statistics=forged))
 
 
 def test_an_update_needs_its_authors_seat_and_signature(sites):

@@ -99,12 +99,16 @@ class BatchStatistics(NamedTuple):
         begin, end: the batches of all members together, as far as the author knew them.
         values: float16; each channel's mean divided by its deviation, and then the logarithm of
             each deviation.
+        means: float32; those that are too many deviations from zero for `values`, as in a constant
+            column. Release 0.14 does not know them, so they have a signature of their own.
     """
 
     begin: _Point
     end: _Point
     values: _Data
     proof: Proof = b""
+    means: Annotated[_Data, ADDED] = b""
+    means_proof: Proof = b""
 
 
 class Update(NamedTuple):

@@ -106,7 +106,10 @@ class Authorship:
         """Return a packed update of this node with its signature."""
         update = unpack_update(data)
         if (measured := update.batch_statistics) is not None:
-            statement = self._statement("statistics", run, origin, update.entry, measured[:-1])
+            if measured.means:
+                statement = self._statement("means", run, origin, update.entry, measured.means)
+                measured = measured._replace(means_proof=self.sign(statement))
+            statement = self._statement("statistics", run, origin, update.entry, measured[:3])
             update = update._replace(batch_statistics=measured._replace(proof=self.sign(statement)))
         statement = self._statement("update", run, origin, update.entry, update.content)
         return pack(update._replace(proof=self.sign(statement)))
@@ -128,8 +131,10 @@ class Authorship:
             return False
         self._check(seats[entry.author], proof, "update", run, origin, entry, content)
         if measured is not None:
-            facts = run, origin, entry, measured[:-1]
-            self._check(seats[entry.author], measured.proof, "statistics", *facts)
+            author, facts = seats[entry.author], (run, origin, entry)
+            self._check(author, measured.proof, "statistics", *facts, measured[:3])
+            if measured.means:
+                self._check(author, measured.means_proof, "means", *facts, measured.means)
         for call, part in parts:
             self._check(seats[part.member], part.proof, "part", run, call, part._replace(proof=b""))
         return True
