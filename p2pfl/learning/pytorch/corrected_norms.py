@@ -102,7 +102,7 @@ class _CorrectedLayer:
             with torch.inference_mode(False):
                 self.sums = self.sums.to(buffer.device)
                 self.correction = self.correction.to(buffer.device)
-            self._buffer, buffer.corrected = buffer, self
+            self._buffer, vars(buffer)["corrected"] = buffer, self
             self._retype(_RunningMean)
 
     def remove(self) -> None:
@@ -158,9 +158,9 @@ class _RunningMean(Tensor):
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         with torch._C.DisableTorchFunctionSubclass():
-            if _is_traced(args):
+            if getattr(torch.compiler, "is_exporting", bool)():  # torch 2.6 lacks it
                 return func(*args, **kwargs)
-            if func is functional.batch_norm:
+            if func is functional.batch_norm and not _is_traced(args):
                 mean = args[1] if len(args) > 1 else kwargs["running_mean"]
                 func = mean.corrected.batch_norm if isinstance(mean, cls) else func
             if torch.compiler.is_compiling():  # a compiled graph fails on a subclass as its input
@@ -181,10 +181,9 @@ def _plain(value: Any) -> Any:
 
 
 def _is_traced(args: Sequence[Any]) -> bool:
-    """Whether the pass makes an export, or runs under `torch.func`, which bars side effects."""
+    """Whether the pass is being recorded, or runs under `torch.func`, which bars side effects."""
     return (
         torch._C._are_functorch_transforms_active()
         or torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
-        or getattr(torch.compiler, "is_exporting", bool)()  # torch 2.6 lacks it
         or any(isinstance(one, torch.fx.Proxy) for one in args)
     )

@@ -176,3 +176,18 @@ def test_transforms_and_exports_in_training_mode_get_the_plain_layer():
     assert_near(mapped[0], plain)
     assert_near(torch.jit.trace(model, X)(X), plain)
     assert_near(torch.export.export(model, (X,)).module()(X), plain)
+
+
+@pytest.mark.slow
+def test_compiled_code_can_read_the_running_mean_also_under_a_transform():
+    torch.compiler.reset()
+    corrected(layer := nn.BatchNorm1d(2, momentum=1.0))
+    layer(X)
+    layer.eval()
+
+    def read(x):
+        mean = layer.running_mean
+        (mapped,) = torch.vmap(layer.forward)(x[None])
+        return mapped + mean.data - torch.cat([mean])[: mean.shape[0]]
+
+    assert_near(torch.compile(read, backend="aot_eager", fullgraph=True)(X), CORRECTED)
