@@ -109,19 +109,6 @@ def decode_reply(data: NDArray[np.uint8], size: int) -> Vector:
     return flow.ravel()[:size]
 
 
-def asked_ranges(request: NDArray[np.uint8]) -> Blocks:
-    """A view of the codes of the ranges in a request's bytes."""
-    codes: Blocks = request.view(REQUEST)["range"]
-    return codes
-
-
-def was_in_range(asked: Blocks, reply: NDArray[np.uint8], at: slice) -> NDArray[np.bool_]:
-    """For these values of a reply's bytes, whether their flow shows the difference."""
-    blocks = slice(at.start // BLOCK, -(-at.stop // BLOCK))
-    is_near = _RANGES[reply.view(REPLY)["range"][blocks]] < GROWTH * _RANGES[asked[blocks]]
-    return np.repeat(is_near, BLOCK)[: at.stop - at.start]
-
-
 def is_finite_reply(data: NDArray[np.uint8]) -> bool:
     """Whether a reply's bytes decode to finite values."""
     return bool((data.view(REPLY)["z"] < 0x7000).all())

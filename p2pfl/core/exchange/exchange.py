@@ -15,7 +15,6 @@ processes one chunk per step and must be exhausted. Other calls may interleave b
 from __future__ import annotations
 
 import math
-from functools import partial
 
 import numpy as np
 
@@ -25,7 +24,6 @@ from p2pfl.core.codecs import (
     AUTO,
     NEAR,
     TERNARY,
-    Bytes,
     Encoded,
     Snapshot,
     codec_of,
@@ -200,8 +198,6 @@ class GossipState(Replica):
         """Build the request of an open exchange."""
         exchange.part, exchange.nbytes = snapshot.encoded.part, snapshot.encoded.data.nbytes
         exchange.age, exchange.carried = snapshot.age, _CARRIED.get(snapshot.encoded.codec, 1.0)
-        if snapshot.encoded.codec == NEAR:
-            exchange.ranges = near.asked_ranges(snapshot.encoded.data).copy()
         lag_cycles = self.times.of(exchange.peer).lag_cycles
         if self.robust is None and lag_cycles > _LAGGING_CYCLES:
             exchange.sent = self._values(exchange.part)[0 : snapshot.encoded.size].copy()
@@ -302,7 +298,7 @@ class GossipState(Replica):
         x, payload = self._values(exchange.part), flow.payload
         taken = min(flow.mass_ratio, 1.0)
         self._count(exchange.peer, flow, peers_pace, exchange.own_steps)
-        watchers = self._watchers(exchange.peer, flow, taken, exchange.ranges, exchange.sent)
+        watchers = self._watchers(exchange.peer, flow, taken, exchange.sent)
         if exchange.part:
             watchers += self.link_policy.repeats.watchers(exchange.part, flow.weight)
         subtract = subtract_flow_step(x, payload, norm, watchers, taken)
@@ -525,8 +521,7 @@ class GossipState(Replica):
 
         taken = min(1 / flow.mass_ratio, 1.0)
         self._count(peer, flow, peers_pace, self.own_steps)
-        ranges = near.asked_ranges(received.data) if received.codec == NEAR else None
-        watchers = self._watchers(peer, flow, taken, ranges)
+        watchers = self._watchers(peer, flow, taken)
         if received.codec == NEAR:
             part = Part(self.x, received.part)
             step = add_near_flow_step(
@@ -568,12 +563,10 @@ class GossipState(Replica):
             repeats.on_flow(peer, flow.payload.part, own_steps, weight * moved)
 
     def _watchers(
-        self, peer: str, flow: Flow, taken: float, ranges: Bytes | None, sent: Vector | None = None
+        self, peer: str, flow: Flow, taken: float, sent: Vector | None = None
     ) -> list[FlowWatcher]:
         """Return what updates the estimate of the mean from a flow; see `OpenExchange`."""
-        payload, is_shown = flow.payload, None
-        if ranges is not None and payload.codec == TERNARY:
-            is_shown = partial(near.was_in_range, ranges, payload.data)
+        payload = flow.payload
         nodes = 1 + self.surroundings.degrees(peer)[0]
         if self.robust is not None:
             # The filter bounds a liar's flow, not the weight that it claims. So here the estimate
@@ -586,12 +579,10 @@ class GossipState(Replica):
             self.x,
             payload.part,
             reach=reach,
-            nodes=nodes,
             age=self.age,
             taken=taken,
             importance=self.surroundings.importance(peer),
             sent=sent,
-            is_shown=is_shown,
         )
         return [watcher]
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
-from p2pfl.core.codecs import Bytes
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import covers_most
 from p2pfl.core.wire.messages import Cancelled, CaughtUp, Flow, payload_of
@@ -43,7 +42,6 @@ class OpenExchange:
         is_settling: a flow is being subtracted, so a duplicate reply must be ignored.
         carried: the share of its weight that takes effect in its codec.
         sent: a copy of the values, while it is in flight on a link that is slower than a cycle.
-        ranges: those of a request in the near codec.
     """
 
     peer: str
@@ -63,7 +61,6 @@ class OpenExchange:
     next_attempt: float = 0.0
     carried: float = 1.0
     sent: Vector | None = field(default=None, compare=False)
-    ranges: Bytes | None = field(default=None, compare=False)
     age: int = 0
 
 

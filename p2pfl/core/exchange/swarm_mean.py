@@ -10,18 +10,15 @@ averages those:
 The rate falls as in polynomial-decay averaging (Shamir and Zhang, ICML 2013), so the estimate lags
 little while learning is fast. It has no effect on x.
 
-Two things would make it lean to the own data after all: steps that x has taken while the flow was
-under way, and values too distant for the codec, whose flow of 0 looks like agreement. Leaving both
-out gains two points in the race's fleet `skew`.
+A sample leaves out the steps that x has taken while the flow was under way, since they would make
+the estimate lean to the own data after all.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
@@ -30,11 +27,11 @@ from p2pfl.core.parameters.parts import FlowWatcher, unit_of, units_in, units_of
 
 _YOUTH = 6
 """A young estimate spans about one in so many of the models that it has seen."""
-_HORIZON_PER_NODE, _HORIZON_MAX = 5, 25
-"""In models. Two nodes need few samples, and end over a point lower with the longest horizon."""
+_HORIZON = 25
+"""An old estimate spans about so many models."""
 _LAG_PER_LEAN = 4.0
 """Where samples lie so much farther from the estimate than from x, in squares, the horizon shrinks.
-Otherwise nodes with like data, while they learn, would be a point better than their estimate."""
+Otherwise nodes with like data, while they learn, would be better than their estimate."""
 _OUTDATED_AGE = 0.5
 _OUTDATED_AGE_AT_FIRST = 0.9
 """For a unit, until flows have covered one model. With parts of 1.5 %, the usual share leaves a
@@ -69,23 +66,19 @@ class SwarmMean:
         part: bytes,
         *,
         reach: float,
-        nodes: int,
         age: int,
         taken: float = 1.0,
         importance: float = 1.0,
         sent: Vector | None = None,
-        is_shown: Callable[[slice], NDArray[np.bool_]] | None = None,
     ) -> FlowWatcher:
         """Return what updates the estimate from a flow into a part of x.
 
         Args:
             reach: the multiple of the flow that leads from x to the sample.
-            nodes: this node and its neighbours.
             age: of x.
             taken: the share of the flow by which x moves.
             importance: of this sample, beside the usual one.
             sent: the part of x from which the flow leads, if x has trained on since.
-            is_shown: tells the values whose distance the codec could carry, if not all.
         """
         if self.weights is None or not self.is_current(age):
             if self.weights is None:
@@ -96,7 +89,7 @@ class SwarmMean:
         if sent is not None:
             own, taken = sent, 0.0
         mean = values_of(self.weights, part) if part else self.weights
-        horizon = min(1 + self.models_seen / _YOUTH, _HORIZON_PER_NODE * nodes, _HORIZON_MAX)
+        horizon = min(1 + self.models_seen / _YOUTH, _HORIZON)
         self.models_seen += own.size / x.size
         self.is_in_parts = own.size < x.size
         has_learnt, self.age = age > self.age, age
@@ -107,8 +100,6 @@ class SwarmMean:
                 move = own[at] - mean[at]
                 if reach != taken:  # x has moved already
                     move += np.float32(sign * (reach - taken)) * flow
-                if is_shown is not None:
-                    move *= is_shown(at)
             lag, lean = squared(move), reach**2 * squared(flow)
             if not math.isfinite(lag + lean):  # x has overflowed, and will be rolled back
                 return

@@ -87,18 +87,3 @@ def test_own_steps_during_a_slow_exchange_are_not_taken_for_the_peers():
     i.x -= 3 * GAP
     settle(i, opened, respond(j, request)[0])
     assert way(i.swarm_model()) == pytest.approx(0.5, abs=1e-3)
-
-
-def test_values_too_distant_for_the_codec_are_not_taken_for_agreement():
-    (i, j), half = pair(), SIZE // 2
-    exchange(i, j, "float32", 0.5)
-    i.ranges.of_blocks[:] = 0.01
-    apart = np.repeat(np.float32([1, 300]), half) * GAP
-    i.x += apart + 1
-    j.x += 1 - apart
-    before = [one.mean.weights.copy() for one in (i, j)]
-    exchange(i, j, "near", 0.5)
-    for one, old in zip((i, j), before, strict=True):
-        moved = one.mean.weights - old
-        assert moved[:half].min() > 0.1
-        assert not moved[half:].any()

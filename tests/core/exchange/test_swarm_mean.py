@@ -27,10 +27,10 @@ def full(value):
     return np.full(SIZE, value, np.float32)
 
 
-def show(mean, sample, *, own=0.0, covered=b"", nodes=2, age=1000):
+def show(mean, sample, *, own=0.0, covered=b"", age=1000):
     """Give it a flow that shows this sample from the own model; return its value in each unit."""
     x = full(own)
-    watcher = mean.watch(x, covered, reach=2.0, nodes=nodes, age=age)
+    watcher = mean.watch(x, covered, reach=2.0, age=age)
     values = values_of(x, covered)
     at, flow = slice(0, values.size), full((sample - own) / 2)[: values.size]
     values[at] += flow
@@ -39,7 +39,7 @@ def show(mean, sample, *, own=0.0, covered=b"", nodes=2, age=1000):
 
 
 def seasoned():
-    """An estimate of 0 from a checkpoint; among two nodes it spans ten models."""
+    """An estimate of 0 from a checkpoint, which spans 25 models."""
     return SwarmMean(full(0), 1000, models_seen=1000)
 
 
@@ -96,14 +96,14 @@ def test_a_young_estimate_is_the_polynomial_decay_average_of_its_samples():
     assert found == pytest.approx([np.average(samples, weights=weights)] * 4, abs=1e-5)
 
 
-@pytest.mark.parametrize(("nodes", "horizon"), [(2, 10), (4, 20), (16, 25)])
-def test_after_a_restart_it_goes_on_with_the_horizon_of_its_swarm(nodes, horizon):
-    found = show(seasoned(), 1, own=7, nodes=nodes, covered=part(1))
-    assert found == pytest.approx([0, 1 / horizon, 0, 0])
+def test_after_a_restart_it_goes_on_with_its_full_horizon():
+    found = show(seasoned(), 1, own=7, covered=part(1))
+    assert found == pytest.approx([0, 1 / 25, 0, 0])
 
 
 @pytest.mark.parametrize(
-    ("own", "age", "rate"), [(0, 1001, 0.1), (0.75, 1001, 0.4), (0.99, 1001, 1), (0.75, 1000, 0.1)]
+    ("own", "age", "rate"),
+    [(0, 1001, 0.04), (0.75, 1001, 0.16), (0.99, 1001, 1), (0.75, 1000, 0.04)],
 )
 def test_it_hastens_only_while_training_leaves_it_farther_behind_than_models_lean(own, age, rate):
     assert show(seasoned(), 1, own=own, age=age)[0] == pytest.approx(rate)
@@ -112,7 +112,7 @@ def test_it_hastens_only_while_training_leaves_it_farther_behind_than_models_lea
 def test_one_sample_near_the_own_model_does_not_hasten_it():
     mean = seasoned()
     show(mean, 1, age=1001)
-    assert show(mean, 1, own=0.99, age=1002)[0] == pytest.approx(0.19)
+    assert show(mean, 1, own=0.99, age=1002)[0] == pytest.approx(1 - 0.96**2)
 
 
 @pytest.mark.parametrize("age", [2001, age_of(1, 10)])
@@ -128,9 +128,9 @@ def test_it_begins_anew_in_place_once_it_lacks_half_the_training_or_after_a_rest
 def test_a_unit_that_lacks_half_the_training_is_set_to_the_own_model_once():
     mean = seasoned()
     assert show(mean, 0, own=7, covered=part(0), age=2000) == [0, 0, 0, 0]
-    assert show(mean, 0, own=7, covered=part(1), age=2100) == [0, 0, 7, 7]
+    assert show(mean, 0, own=7, covered=part(1), age=2040) == [0, 0, 7, 7]
     assert (mean.weights[2 * BLOCK :] == 7).all()
-    # a flow has brought each of the first two only a tenth of what it lacked
+    # a flow has brought each of the first two only 4 % of what it lacked
     assert show(mean, 0, own=9, covered=part(1), age=2300) == [9, 0, 7, 7]
     assert show(mean, 0, own=9, covered=part(1), age=4000) == [9, 0, 7, 7]
 
@@ -138,7 +138,7 @@ def test_a_unit_that_lacks_half_the_training_is_set_to_the_own_model_once():
 def test_whole_flows_keep_all_units_current():
     mean = seasoned()
     show(mean, 0, own=7, age=2000)
-    assert show(mean, 0, own=7, covered=part(0), age=2100) == [0, 0, 0, 0]
+    assert show(mean, 0, own=7, covered=part(0), age=2040) == [0, 0, 0, 0]
 
 
 def test_until_flows_have_covered_one_model_a_tenth_of_the_training_outdates_a_unit():
@@ -153,15 +153,15 @@ def test_until_flows_have_covered_one_model_a_tenth_of_the_training_outdates_a_u
 def test_a_model_that_has_overflowed_leaves_no_trace():
     mean = seasoned()
     assert show(mean, 1e30, age=1001) == [0, 0, 0, 0]
-    assert show(mean, 1, age=1002)[0] == pytest.approx(0.1)
+    assert show(mean, 1, age=1002)[0] == pytest.approx(0.04)
 
 
 @pytest.mark.parametrize("importance", [0.5, 2])
 def test_a_sample_counts_by_its_importance(importance):
     mean = seasoned()
-    watcher = mean.watch(full(0.5), b"", reach=2.0, nodes=2, age=1000, importance=importance)
+    watcher = mean.watch(full(0.5), b"", reach=2.0, age=1000, importance=importance)
     watcher(slice(0, SIZE), full(0.5), 1)
-    assert mean.weights == pytest.approx(importance / 10)
+    assert mean.weights == pytest.approx(importance / 25)
 
 
 def test_no_estimate_of_replaced_weights_is_handed_out():
