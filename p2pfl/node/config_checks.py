@@ -86,7 +86,15 @@ def with_draws(config: NodeConfig) -> NodeConfig:
 
 
 def overruled(config: NodeConfig) -> Iterator[str]:
-    """Yield a warning for each key that another setting caps or leaves without effect."""
+    """Yield a warning for each key that another setting caps or leaves without effect.
+
+    The drift correction gets one too, since nothing else would show the harm that it can do.
+    """
+    if config.corrects_drift:
+        yield (
+            "train.drift_correction can ruin a long run of gossip where nodes have few classes "
+            "each; remove the key unless it gains on your data"
+        )
     gossip = config.gossip
     wanted, draws = gossip.exchanges_per_cycle, parse_rule(config.topology).draws
     if draws is not None and wanted > draws and not gossip.is_auto("exchanges_per_cycle"):

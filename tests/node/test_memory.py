@@ -16,7 +16,7 @@ from p2pfl.node.memory import check_memory, needed_bytes
 from p2pfl.support.units import size_text
 
 SIZE = 25_000_000
-CONFIG = DeviceConfig(task="digits")
+CONFIG = DeviceConfig(task="digits", train={"drift_correction": True})
 HERE = {"bind": "127.0.0.1", "mdns": False, "quiet": True}
 
 
@@ -32,9 +32,8 @@ def test_the_settings_that_a_refusal_names_make_the_node_fit(is_lean, lacking, h
     with pytest.raises(OutOfMemoryError, match=f"about {size_text(need)} more") as refusal:
         check_memory(CONFIG, learner, need - lacking, "it", has_files=has_files)
     promised, arguments = re.search(r"it needs (.*) with (.*) \(check", str(refusal.value)).groups()
-    least = needed_bytes(
-        eval(f"DeviceConfig(task=CONFIG.task, {arguments})"), learner, has_files=has_files
-    )
+    settings = {"task": CONFIG.task, "train": CONFIG.train} | eval(f"dict({arguments})")
+    least = needed_bytes(DeviceConfig(**settings), learner, has_files=has_files)
     assert size_text(least) == promised
     assert least <= need - lacking
 
@@ -47,7 +46,7 @@ def test_a_node_that_cannot_fit_writes_nothing_and_starts_only_on_request(tmp_pa
     assert not any("asyncio" in str(frame.path) for frame in refusal.traceback)
     assert not list(tmp_path.iterdir())
     with p2pfl.join(
-        "tight", np.ones(1000), state_dir=tmp_path, check_memory=False, **HERE
+        "tight", np.ones(2000), state_dir=tmp_path, check_memory=False, **HERE
     ) as swarm:
         assert "memory     about 50.1 MB" in format_status(swarm.status())
 

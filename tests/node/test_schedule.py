@@ -42,11 +42,15 @@ def lean(divisor):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("train", "expected"),
-    [({}, lean(0.8)), ({"share_schedule": False}, lean(1)), ({"momentum": 0}, plain_lean())],
+    [
+        ({}, lean(0.8)),
+        ({"share_schedule": False}, lean(1)),
+        ({"momentum": 0, "drift_correction": False}, plain_lean()),
+    ],
 )
 @virtual
 async def test_the_correction_makes_up_for_most_of_a_lower_level(swarm, train, expected):
-    train = {"cycle_min_s": 0.1, **train}
+    train = {"cycle_min_s": 0.1, "drift_correction": True, **train}
     anna = swarm.start("a1", Decayed(1.0, 0.008), train=train)
     ben = swarm.start("b2", Decayed(-1.0, 0.002), train=train)
     await asyncio.sleep(10)

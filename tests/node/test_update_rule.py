@@ -16,7 +16,7 @@ from p2pfl.ports import Checkpoint
 from tests.node.swarm import Quadratic, virtual
 
 FRESH = Checkpoint(np.zeros(1, np.float32), None, None, 0, 0, 0)
-ALL = ["data_share", "schedule", "momentum", "correction", "shared_moments"]
+ALL = ["data_share", "schedule", "momentum", "shared_moments"]
 
 
 class Scheduled(Quadratic):
@@ -30,6 +30,7 @@ class Scheduled(Quadratic):
     [
         ({}, ALL),
         ({"train": {"momentum": 0.9}}, ALL),
+        ({"train": {"drift_correction": True}}, [*ALL[:3], "correction", *ALL[3:]]),
         ({"train": {"momentum": 0}}, []),
         ({"train": {"momentum": 0, "drift_correction": True}}, ["correction"]),
         ({"fault_model": "byzantine"}, []),
@@ -53,7 +54,7 @@ def test_the_configuration_chooses_the_stages_whatever_the_size(config, names, s
 def test_without_room_only_the_last_checkpoint_has_the_stages_state(has_room, is_last, names):
     x = np.ones(4, np.float32)
     checkpoint = Checkpoint(x, x, x, 1, 1, 1, correction=x, rates=(0.1, 0.2))
-    rule = choose_rule(NodeConfig(), Quadratic(x), checkpoint)
+    rule = choose_rule(NodeConfig(train={"drift_correction": True}), Quadratic(x), checkpoint)
     saved = rule.saved(has_room=has_room, is_last=is_last)
     assert saved.pop("rates") == (0.1, 0.2)
     assert {name for name, array in saved.items() if array is not None} == names
@@ -78,7 +79,7 @@ def test_terms_are_dropped_if_the_rate_rises_far_above_its_peak(rate, is_kept):
 async def test_the_status_names_the_stages_in_force(swarm):
     node = swarm.start("a1", Quadratic(np.ones(4, np.float32)))
     await asyncio.sleep(1)
-    assert describe(node)["update_rule"] == ["schedule", "momentum", "correction"]
+    assert describe(node)["update_rule"] == ["schedule", "momentum"]
 
 
 @virtual

@@ -70,7 +70,7 @@ SLEEPER = "nodes=4 duration.seconds=5 faults.events=[{at=1,until=4,pause='n1'}]"
 NODE_CHANGES = {
     "": """
         fault_model=byzantine seal=true train.cycle_target_s=0.01
-        train.cycle_min_s=0.2 train.steps_max=3 train.momentum=0.1 train.drift_correction=false
+        train.cycle_min_s=0.2 train.steps_max=3 train.momentum=0.1 train.drift_correction=true
         gossip.mixing_weight=0.1 gossip.catch_up_ratio=0.99 limits.max_peers=1
         limits.requests_per_peer_per_s=1 limits.reply_cache_bytes=0 status.enabled=true
         membership.rumours_per_message=1 membership.retransmit_mult=0.1 throttle.data_plan=3MB/day

@@ -14,9 +14,10 @@ SEEDS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
-def test_the_rule_stays_and_ends_about_as_near_the_optimum_as_plain_averaging(seed):
+@pytest.mark.parametrize("corrects", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_the_rule_stays_and_ends_about_as_near_the_optimum_as_plain_averaging(seed, corrects):
     case = Case.drawn(seed)
-    rule, plain = run(case), run(case, momentum=0)
+    rule, plain = run(case, drift_correction=corrects), run(case, momentum=0)
     assert rule.farthest <= plain.farthest + FARTHEST_TOLERANCE, case
     assert rule.final <= plain.final + FINAL_TOLERANCE, case
 

@@ -8,6 +8,9 @@ arXiv:2202.09357), learnt from a node's flows F. Each local step subtracts eta c
 
 where u is what the user's steps alone have moved the weights, divided by eta K.
 
+It is off by default. Each node shortens its own c, so the corrections no longer cancel, and what
+remains pushes the swarm's mean one way for ever. Unshortened, they ruin a deep network too.
+
 - The second line shortens c until neither c nor the corrected step u - c is longer than u. So a
   jump, a rare flow or a departure cannot wind it up. A c that may lengthen steps makes long runs
   swing, and costs a point in the race's fleet `wifi`. A tighter bound learns less under churn,

@@ -5,8 +5,7 @@ exchanges, and decide two things:
 
 - The momentum and the correction turn movement into a direction by dividing it by a rate. Flows are
   as large as the highest rate makes them, so both ends divide by the rate of the *highest* level.
-  The correction then treats a low level like a slow pace, and makes up for it.
-- It can do so down to `LEVEL_MIN` of the highest level. A node below that is *idle*: it has in
+- A low level counts like a slow pace. Below `LEVEL_MIN` of the highest, a node is *idle*: it has in
   effect left, and says so in every packet until its steps have made up for the shortfall.
 
 Equal schedules never end at the same moment either, so users are told only of an idle node that is

@@ -20,8 +20,8 @@ from tests.node.swarm import NAMES, Quadratic, TransportProxy, virtual
 ROWS = {"weighting": "rows"}
 
 
-def site(swarm, place, rows, *, has_data=True, **options):
-    learner = Quadratic(np.eye(5, dtype=np.float32)[place], 0.005)
+def site(swarm, place, rows, *, has_data=True, rate=0.005, **options):
+    learner = Quadratic(np.eye(5, dtype=np.float32)[place], rate)
     learner.samples, learner.has_data = rows, has_data
     if "privacy" in options:
         learner.budget = CountedBudget(PrivacyConfig(**options["privacy"]), 1000)
@@ -32,9 +32,12 @@ def site(swarm, place, rows, *, has_data=True, **options):
 @pytest.mark.each_choice
 @pytest.mark.parametrize("rows", [(7500, 2500), (10_000, 10), (8000, 500, 500, 500, 500)])
 @pytest.mark.parametrize(("train", "power"), [(ROWS, 1), ({}, 0.5)])
+@pytest.mark.parametrize(("corrects", "rate"), [(False, 0.001), (True, 0.005)])
 @virtual(latency_s=0.001)
-async def test_each_member_counts_by_its_mass(swarm, rows, train, power):
-    nodes = [site(swarm, *one, train=train) for one in enumerate(rows)]
+async def test_each_member_counts_by_its_mass(swarm, rows, train, power, corrects, rate):
+    """Uncorrected drift adds an error that grows with the rate: 0.04 at a rate of 0.005."""
+    train = train | {"drift_correction": corrects}
+    nodes = [site(swarm, *one, rate=rate, train=train) for one in enumerate(rows)]
     await asyncio.sleep(60)
     masses = np.array(rows) ** power
     for node in nodes:

@@ -17,6 +17,8 @@ from p2pfl.core.wire.messages import Busy, Reason, SwapMoments
 from p2pfl.errors import WireError
 from tests.node.swarm import FAST, NAMES, Quadratic, TransportProxy, targets, virtual
 
+CORRECTING = FAST | {"drift_correction": True}
+
 
 class WithMoments(Quadratic):
     """Its moments change only by sharing."""
@@ -127,7 +129,7 @@ def test_default_momentum_multiplies_the_rate_by_the_members_at_most():
 async def test_a_node_of_release_0_2_gets_nothing_new_and_biases_nobody(swarm):
     points = targets(3)
     nodes = [
-        swarm.start(name, WithMoments(point, 1), around=Listening, train=FAST)
+        swarm.start(name, WithMoments(point, 1), around=Listening, train=CORRECTING)
         for name, point in zip(NAMES, points[:2], strict=False)
     ]
     old = swarm.start("c3", Quadratic(points[2]), train=FAST | {"drift_correction": False})
@@ -152,10 +154,12 @@ async def test_correction_brings_nodes_together_and_survives_a_restart(swarm):
 
     plain = await spread(NAMES[3:], drift_correction=False)
     await swarm.stop_all()
-    assert await spread(NAMES[:3]) < plain / 3
+    assert await spread(NAMES[:3], drift_correction=True) < plain / 3
     await swarm.stop("a1")
     saved = swarm.memories["a1"].saved[-1]
-    again = swarm.start("a1", Quadratic(targets(3)[0]), swarm="a1", incarnation=2, saved=saved)
+    again = swarm.start(
+        "a1", Quadratic(targets(3)[0]), swarm="a1", incarnation=2, saved=saved, train=CORRECTING
+    )
     assert again.state.correction.term.any()
 
 

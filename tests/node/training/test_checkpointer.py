@@ -37,6 +37,7 @@ def checkpoint(*, moments=3, is_last=True):
 
 
 def resume(swarm, saved, **config):
+    config.setdefault("train", {"drift_correction": True})
     node = swarm.start("a1", WithMoments(TARGET), saved=saved, **config)
     node.mode.train = asyncio.Event().wait  # its learner hangs, so its state stays as it is
     return node, swarm.memories["a1"].saved
