@@ -7,7 +7,8 @@ that gains nothing on the tuning seed, and is then run on three other seeds.
     own      accuracy of the nodes' own models, or of FedAvg's, over the last tenth of the run
     served   accuracy of the models that the nodes hand out at the end
 
-The parts are `shallow` and `deep`. They need Debian's dataset-fashion-mnist.
+The parts are `shallow`, `deep` and `long`. The last trains the deep network for 60 s at the default
+rate of 0.1, on the exponential graph. They need Debian's dataset-fashion-mnist.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "AD-PSGD, equal bytes": {"preset": "ad-psgd", "train": {"steps_max": LOCAL_STEPS}},
 }
 FEDAVG = "FedAvg, equal bytes"
+DEEP = MLP(196, 64, 64, 64, 64, 10)
 
 
 class Outcome(NamedTuple):
@@ -61,7 +63,9 @@ def fashion(split: str) -> tuple[np.ndarray, np.ndarray]:
 
 
 @cache
-def run(model: MLP, method: str, topology: str, seed: int, rate: float) -> Outcome:
+def run(
+    model: MLP, method: str, topology: str, seed: int, rate: float, seconds: float = SECONDS
+) -> Outcome:
     """FedAvg takes the steps of a swarm without momentum, which bears the same rates."""
     progress(f"{method}, {topology}, seed {seed}, rate {rate:g}")
     x, y = (values[:TEST_ROWS] for values in fashion("t10k"))
@@ -73,11 +77,11 @@ def run(model: MLP, method: str, topology: str, seed: int, rate: float) -> Outco
         topology=topology,
         task={"name": task, "partition": "classes:2", "learning_rate": rate},
         node=METHODS["AD-PSGD, equal bytes" if server else method],
-        duration={"seconds": SECONDS},
+        duration={"seconds": seconds},
         measure={"model": "own", "samples": 20, **server},
     )
     trace = play(scenario)
-    late, steps = trace.times > 0.89 * SECONDS, trace.steps / NODES
+    late, steps = trace.times > 0.89 * seconds, trace.steps / NODES
     if server:
         curve = 100 * np.nan_to_num(trace.baselines["fedavg"])
         sent = 2 * 4 * model.layout.size * steps / LOCAL_STEPS
@@ -95,10 +99,14 @@ def best_rate(outcome: Callable[[float], Outcome], rate: float) -> float:
     return rate
 
 
-def row(model: MLP, method: str, topology: str) -> dict[str, Any]:
+def tuned_row(model: MLP, method: str, topology: str) -> dict[str, Any]:
     first = 0.00625 if method == "default" else 0.05  # its momentum lengthens the steps
     rate = best_rate(partial(run, model, method, topology, TUNING_SEED), first)
-    outcomes = [run(model, method, topology, seed, rate) for seed in SEEDS]
+    return row(model, method, topology, rate, SECONDS)
+
+
+def row(model: MLP, method: str, topology: str, rate: float, seconds: float) -> dict[str, Any]:
+    outcomes = [run(model, method, topology, seed, rate, seconds) for seed in SEEDS]
     own, served, steps, megabytes = zip(*outcomes, strict=True)
     return {
         "method": method,
@@ -112,8 +120,10 @@ def row(model: MLP, method: str, topology: str) -> dict[str, Any]:
 
 
 def compare(model: MLP) -> list[dict[str, Any]]:
-    rows = [row(model, method, graph) for graph in ("ring", "exponential") for method in METHODS]
-    return [*rows, row(model, FEDAVG, "exponential")]
+    rows = [
+        tuned_row(model, method, graph) for graph in ("ring", "exponential") for method in METHODS
+    ]
+    return [*rows, tuned_row(model, FEDAVG, "exponential")]
 
 
 def shallow() -> list[dict[str, Any]]:
@@ -121,9 +131,13 @@ def shallow() -> list[dict[str, Any]]:
 
 
 def deep() -> list[dict[str, Any]]:
-    return compare(MLP(196, 64, 64, 64, 64, 10))
+    return compare(DEEP)
+
+
+def long() -> list[dict[str, Any]]:
+    return [row(DEEP, method, "exponential", 0.1, 60) for method in ("default", FEDAVG)]
 
 
 if __name__ == "__main__":
     with resumable():
-        run_parts(__doc__, [shallow, deep], ["numpy"])
+        run_parts(__doc__, [shallow, deep, long], ["numpy"])

@@ -1,9 +1,9 @@
 """What a change does to learning: this tree beside another commit, or with a rule switched off.
 
     python benchmarks/board.py --against main
-    python benchmarks/board.py --without leak clip leak+clip       each alone, then both
+    python benchmarks/board.py --without calls clip calls+clip     each alone, then both
     python benchmarks/board.py churn split --set gossip.mixing_weight=0.3
-    python benchmarks/board.py --replace p2pfl.core.update.correction.GAIN=0.3
+    python benchmarks/board.py --replace p2pfl.core.update.momentum.JUMP=3
     python benchmarks/board.py crashes --without momentum --rates 1 3 9     each at its best rate
 
 Both sides run the same cases on the same seeds, in virtual time. A difference is this tree's figure

@@ -3,7 +3,7 @@
     python benchmarks/two_machines.py                           needs two idle cores
     python benchmarks/two_machines.py --quick --classes skewed disjoint
     python benchmarks/two_machines.py p2pfl alone --models convnet --classes even --speeds equal
-    python benchmarks/two_machines.py p2pfl --quick --set train.drift_correction=false
+    python benchmarks/two_machines.py p2pfl --quick --set train.drift_correction=true
     python benchmarks/two_machines.py p2pfl --without link-load     a rule of board.py
     python benchmarks/two_machines.py ddp --lines capped --seeds 0 --rate 0.003 --batch 512
 

@@ -5,7 +5,6 @@ test shows the fault that each prevents. Three of them have no switch.
 
 - `clip`: where nodes sleep and the loss is flat, their models would lie much farther apart
   (tests/sim/test_invariants.py).
-- `leak`: unequal speeds would bias the result more (the same file).
 - `momentum.MEMORY_STEPS`: short cycles would resonate with the optimizer's momentum, and diverge
   (tests/sim/test_convex.py).
 - `plain-sgd`, which exempts steps without momentum from that span: table sites that run briefly
@@ -60,10 +59,7 @@ def _sums_of_equal(masses: Iterable[float]) -> range:
 
 RULES = {
     "stages": _train("momentum=0"),
-    "momentum": _train(
-        "momentum=0", "drift_correction=true", "share_moments=true", "share_schedule=true"
-    ),
-    "correction": _train("drift_correction=false"),
+    "momentum": _train("momentum=0", "share_moments=true", "share_schedule=true"),
     "shared-moments": _train("share_moments=false"),
     "shared-schedule": _train("share_schedule=false"),
     "masses": _train("weighting=equal"),
@@ -76,9 +72,9 @@ RULES = {
     "stale-models": _core("update.momentum.FRESH_WEIGHT", 1e-9),
     "plain-sgd": Switch(names={"p2pfl.learning.numpy_learner.NumpyLearner.is_plain_sgd": False}),
     "peers-steps": _core("update.momentum.Momentum.on_packet", _ignore),
-    "correction-by-size": _core("update.correction.FULL_RATE_NODES", math.inf),
-    "leak": _core("update.correction.LEAK", 0.0),
-    "pace": _core("update.correction.PACE_MIN", 1.0),
+    "mean-youth": _core("exchange.swarm_mean._YOUTH", 1),
+    "mean-haste": _core("exchange.swarm_mean._LAG_PER_LEAN", math.inf),
+    "mean-renewal": _core("exchange.swarm_mean.SwarmMean._renew_outdated", _ignore),
     "slow-start": _core("links.link_policy.LARGE_VALUES", 0),
     "link-load": _core("links.link_policy._CPU_MARGIN", 0.0),
     "repeats": _core("links.repeats.LARGE_VALUES", math.inf),

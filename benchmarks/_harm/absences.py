@@ -56,7 +56,7 @@ def draw_absence(number: int) -> Absence:
         swarm = swarm._replace(framework="torch", depth=max(swarm.depth, 1 if layer else 0))
     split = pick("own classes", "own classes", "dirichlet:0.3")
     return Absence(
-        swarm._replace(split=split, step_s=0.025, churn="no churn"),
+        swarm._replace(split=split, step_s=0.025, jitter=0.1, churn="no churn"),
         at_s=pick(0.5, 1, 2, 4, 8),
         how=pick("stop", "kill"),
         data=pick("", "changed data", "wrong labels"),

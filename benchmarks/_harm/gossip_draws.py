@@ -29,6 +29,8 @@ class GossipDraw(NamedTuple):
         optimizer: "momentum" is SGD with a momentum of 0.9.
         slowness: factors of `step_s`, device by device.
         churn: "no churn", "sleep", or "crashes" with a restart from the checkpoint.
+        jitter: of a cycle's duration. Steady devices seldom pause between cycles, so their steps
+            begin before their exchanges have ended.
         cycles: of a device, on average.
     """
 
@@ -43,6 +45,7 @@ class GossipDraw(NamedTuple):
     slowness: tuple[float, ...] = (1,)
     churn: str = "no churn"
     topology: str = "random-2"
+    jitter: float = 0.1
     cycles: int = CYCLES
 
     def __str__(self) -> str:
@@ -50,7 +53,7 @@ class GossipDraw(NamedTuple):
         return (
             f"{self.framework}, {self.depth} hidden layers; {self.optimizer} {self.rate}, batches "
             f"of {self.batch_size}; {self.devices} {speeds}devices, {self.split}; steps of "
-            f"{1000 * self.step_s:g} ms, {self.churn}, {self.topology}"
+            f"{1000 * self.step_s:g} ms ± {self.jitter:.0%}, {self.churn}, {self.topology}"
         )
 
 
@@ -77,4 +80,5 @@ def draw_gossip(number: int) -> GossipDraw:
         slowness=pick((1,), (1,), (1, 2, 4)),
         churn=pick(*["no churn"] * 4, "sleep", "crashes"),
         topology=pick("random-2", "random-2", "ring"),
+        jitter=pick(0.01, 0.1),
     )

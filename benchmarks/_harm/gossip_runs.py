@@ -66,13 +66,14 @@ def scenario_of(draw: GossipDraw, seed: int, keys: Sequence[str]) -> dict[str, A
     """Return the arguments of its `Scenario`, with further keys of the nodes' configuration."""
     state = "kept" if draw.churn == "sleep" else "checkpoint"
     churn = {"mode": "on-off", "offline": AWAY, "session_s": _SESSION_S, "state": state}
+    speeds = {"distribution": "factors", "factors": draw.slowness}
     return {
         "nodes": draw.devices,
         "seed": seed,
         "topology": draw.topology,
         "task": {"name": task_of(draw), "partition": draw.split},
         "node": join_options(keys),
-        "compute": {"step_s": draw.step_s, "distribution": "factors", "factors": draw.slowness},
+        "compute": {"step_s": draw.step_s, "jitter": draw.jitter, **speeds},
         "churn": {} if draw.churn == "no churn" else churn,
         "duration": {"cycles": draw.cycles},
         "measure": {"samples": 50},

@@ -67,4 +67,5 @@ CONTROLS = {
     "resnet": Case("resnet", "disjoint", optimizer="sgd", rate=0.1, steps=400),
 }
 """These show what a remedy for the other cases costs elsewhere."""
-CASES = NIID_BENCH | SMALL | CONTROLS
+LONG = {"constant-rate-long": SMALL["constant-rate"]._replace(steps=10_000)}
+CASES = NIID_BENCH | SMALL | CONTROLS | LONG
