@@ -45,7 +45,8 @@ class Distillation:
         means = (has_label * of_row[:, None]).sum(0) / has_label.sum(0).clamp(min=1)
         of_label = (has_label * means).sum(1)
         excess = torch.maximum(of_row / Teacher.ROW_SHARE, of_label / Teacher.LABEL_SHARE)
-        return torch.div(odds, excess.clamp(min=1)[:, None])
+        bounded: Tensor = odds / excess.clamp(min=1)[:, None]
+        return bounded
 
     @contextmanager
     def _as_teacher(self) -> Iterator[None]:
