@@ -45,8 +45,7 @@ class Distillation:
         means = (has_label * of_row[:, None]).sum(0) / has_label.sum(0).clamp(min=1)
         of_label = (has_label * means).sum(1)
         excess = torch.maximum(of_row / Teacher.ROW_SHARE, of_label / Teacher.LABEL_SHARE)
-        bounded: Tensor = odds / excess.clamp(min=1)[:, None]
-        return bounded
+        return torch.div(odds, excess.clamp(min=1)[:, None])
 
     @contextmanager
     def _as_teacher(self) -> Iterator[None]:
@@ -66,7 +65,8 @@ class Distillation:
 
 
 def _labels(result: Result) -> Tensor:
-    return result.targets.long().clamp(min=0)[:, None]
+    labels: Tensor = result.targets.long().clamp(min=0)
+    return labels[:, None]
 
 
 def with_odds(result: Result, odds: Tensor) -> Result:
