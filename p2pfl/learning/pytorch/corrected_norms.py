@@ -163,15 +163,26 @@ class _RunningMean(Tensor):
             if func is functional.batch_norm and not _is_traced(args):
                 mean = args[1] if len(args) > 1 else kwargs["running_mean"]
                 func = mean.corrected.batch_norm if isinstance(mean, cls) else func
-            if torch.compiler.is_compiling():  # a compiled graph fails on a subclass as its input
-                args, kwargs = _plain(args), {key: _plain(one) for key, one in kwargs.items()}
-            return func(*args, **kwargs)
+            # compiled graphs and torch's dispatch modes refuse a subclass that they do not know
+            if torch.compiler.is_compiling() or torch._C._len_torch_dispatch_stack():
+                return func(*_plain(args), **{key: _plain(one) for key, one in kwargs.items()})
+            result = func(*args, **kwargs)
+            if args and isinstance(args[0], cls):  # assigning to `data` gives it other memory
+                args[0].corrected.plain_mean = args[0].detach()
+            return result
 
     def __deepcopy__(self, memo: Any) -> Tensor:
-        return copy.deepcopy(self.detach(), memo)
+        return copy.deepcopy(self._as_plain(), memo)
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return self.detach().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+        return self._as_plain().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
+
+    def _as_plain(self) -> Tensor:
+        """Keep the attributes that the script or a library has set."""
+        plain = self.detach()
+        vars(plain).update(vars(self))
+        del vars(plain)["corrected"]
+        return plain
 
 
 def _plain(value: Any) -> Any:

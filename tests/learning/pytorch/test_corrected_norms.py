@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils.checkpoint import checkpoint
 
 from p2pfl.learning.pytorch.corrected_norms import CorrectedNorms
@@ -191,3 +192,33 @@ def test_compiled_code_can_read_the_running_mean_also_under_a_transform():
         return mapped + mean.data - torch.cat([mean])[: mean.shape[0]]
 
     assert_near(torch.compile(read, backend="aot_eager", fullgraph=True)(X), CORRECTED)
+
+
+@pytest.mark.slow
+def test_dispatch_modes_and_a_compiled_average_accept_the_running_mean():
+    corrected(layer := nn.BatchNorm1d(2, momentum=1.0))
+    layer(X)
+    assert_near(make_fx(layer.eval())(X)(X), CORRECTED)
+    average = nn.BatchNorm1d(2).eval()
+
+    def update():
+        torch._foreach_copy_(list(average.buffers()), list(layer.buffers()))
+
+    torch.compile(update, backend="aot_eager", fullgraph=True)()
+    assert_near(average(X), CORRECTED)
+
+
+@pytest.mark.slow
+def test_a_compiled_model_sees_a_running_mean_that_was_swapped_in():
+    corrected(layer := nn.BatchNorm1d(2).eval())
+    compiled = torch.compile(lambda x: layer(x), backend="aot_eager", fullgraph=True)
+    compiled(X)
+    layer.running_mean.data = torch.ones(2)
+    assert_near(compiled(X), X[:2] - 1)
+
+
+def test_a_copy_keeps_the_attributes_of_the_running_mean():
+    corrected(layer := nn.BatchNorm1d(2))
+    layer.running_mean.is_loaded = True
+    for one in copy.deepcopy(layer.running_mean), copy.copy(layer.running_mean):
+        assert vars(one) == {"is_loaded": True}
