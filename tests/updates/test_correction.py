@@ -6,6 +6,7 @@ import copy
 import pytest
 
 from p2pfl.updates.replication import links
+from p2pfl.updates.rules.local.norm_correction import NormCorrection
 from p2pfl.updates.rules.model.records import pack
 from p2pfl.updates.rules.plan.remedies import Remedies
 from tests.loop.epochs import add_host
@@ -84,6 +85,34 @@ def test_a_column_that_is_constant_at_each_site_is_saved_with_its_pooled_statist
     Loops(signs=True).together(a=a, b=b)
     assert [a.means[-1], *a.met, *b.met] == pytest.approx([-1, -1, 1], abs=0.02)
     assert a.model.running_var.item() == pytest.approx(1, abs=0.02)
+    assert not any("release 0.14" in one for one in a.warnings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("levels, count", [((-1, 1), 1), ((2019, 2021), 1), ((1, 1), 0)])
+def test_a_constant_column_at_release_0_14_gets_a_warning(levels, count, monkeypatch):
+    record = NormCorrection.record_own
+    monkeypatch.setattr(NormCorrection, "record_own", lambda *a: record(*a)._replace(means=b""))
+    a, b = Site("a", 0, epochs=1), Site("b", 0, epochs=1)
+    a.x[:], b.x[:] = levels
+    Loops().together(a=a, b=b)
+    assert sum("release 0.14" in one for one in a.warnings) == count
+
+
+@pytest.mark.slow
+def test_a_small_shift_of_many_channels_is_corrected():
+    def train(site):
+        model = torch.nn.BatchNorm1d(16)
+        optimizer = torch.optim.SGD(model.parameters(), 1e-6)
+        with join(model, optimizer, **site.options) as swarm:
+            for _ in swarm.steps(50, wait_for=2):
+                (mean := model(site.x.repeat(1, 16)).mean()).backward()
+                optimizer.step()
+                swarm.step()
+        return mean.item()
+
+    found = Loops().together(a=lambda: train(Site("a", 0)), b=lambda: train(Site("b", 0.6)))
+    assert found == pytest.approx([-0.1, 0.1], abs=0.01)
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ _EARLY_BATCHES = 100
 _BYTES_SHARE = 0.08
 """Statistics may take so much on top of the bytes that the pace allows a member's updates."""
 _NEGLIGIBLE = 0.2
-"""No channel's shift exceeds this, nor its change of scale, while the members' statistics agree."""
+"""The correction's `length` stays below this while the members' statistics agree."""
 _TRY_FREEZING = (
     "the members' BatchNorm statistics differ much, and are corrected. If they have separate "
     "classes or unlike sensors, train.freeze_batchnorm = true may score higher, but it can ruin a "
@@ -33,7 +33,11 @@ _TRY_FREEZING = (
 _BYPASSED = (
     "the members' BatchNorm statistics differ, but a layer runs where it cannot be corrected, as "
     "in TorchScript or a kernel of its own, so the result may score poorly; try "
-    "train.freeze_batchnorm = true"
+    "train.freeze_batchnorm = true, unless that layer only belongs to an averaged copy"
+)
+_OLDER = (
+    "an input of BatchNorm is constant at a member of release 0.14, so the saved model may have "
+    "wrong statistics and score poorly; upgrade that member, and train again"
 )
 
 
@@ -82,14 +86,15 @@ class Correction:
             key: shares[key] for key in shares if key == handoff.me or key in handoff.present
         }
         correction = self._rule.correction(present)
-        shift, scale, *_ = correction
-        self._has_differed |= max(abs(shift).max(), abs(scale - 1).max()) > _NEGLIGIBLE
+        if self._rule.lacks_means:
+            self._node.progress.warn_once(_OLDER)
+        self._has_differed |= self._rule.length(correction) > _NEGLIGIBLE
         if not self._has_differed:
             return
         self._layers.correct_by(correction)
         if self._layers.is_bypassed:
             self._node.progress.warn_once(_BYPASSED)
-        elif self._rule.spread(correction) > DIFFERENT:
+        if self._rule.spread(correction) > DIFFERENT:
             self._node.progress.warn_once(_TRY_FREEZING)
 
     def for_update(self, nbytes: int) -> BatchStatistics | None:

@@ -41,7 +41,12 @@ _RATIO_MAX = 32
 
 
 class NormCorrection:
-    """One member's comparison with the others, for layers with so many channels each."""
+    """One member's comparison with the others, for layers with so many channels each.
+
+    Attributes:
+        lacks_means: a peer has left out the exact mean of a channel that is constant at its site,
+            and may differ here. Release 0.14 does so, and pools such a channel wrongly.
+    """
 
     def __init__(self, channels: Sequence[int]) -> None:
         self._channels = np.array(channels)
@@ -51,6 +56,7 @@ class NormCorrection:
         # each has the distance of the means, the own deviations, and the peer's
         self._comparisons: dict[str, deque[Vector]] = {}
         self._medians: dict[str, Vector] = {}
+        self.lacks_means = False
 
     def record_own(self, begin: int, end: int, statistics: Vector) -> BatchStatistics:
         """Keep this member's statistics of a span of the run, and return them for sending."""
@@ -80,6 +86,7 @@ class NormCorrection:
         with np.errstate(all="ignore"):
             own = np.average(owns, 0, lengths)
             found = _comparison(own, _stated(theirs, own[0]))
+            self.lacks_means |= _lacks_means(theirs, own[0])
         kept = self._comparisons.setdefault(peer, deque(maxlen=_COMPARISONS_KEPT))
         kept.append(np.where((np.abs(found) <= WEIGHT_MAX).all(0), found, np.nan))
         self._medians[peer] = _median(np.array(kept))
@@ -110,6 +117,14 @@ class NormCorrection:
         between = float(self._layer_means(correction[0] ** 2 + (correction[1] - 1) ** 2).max())
         return between / (1 + between)
 
+    def length(self, correction: Vector) -> float:
+        """Return the largest Euclidean norm of a layer's shifts, or of its changes of scale.
+
+        The next layer sums over the channels, so many small shifts act like a large one.
+        """
+        squares = np.square([correction[0], correction[1] - 1])
+        return float(np.add.reduceat(squares, self._starts, 1).max() ** 0.5)
+
     def _beyond_drift(self, member: str) -> Vector:
         """Return the share of each difference that counts, by the estimator of James and Stein."""
         if member not in self._medians:
@@ -129,9 +144,19 @@ class NormCorrection:
         return means
 
 
+def _ratios_and_logs(theirs: BatchStatistics) -> Vector:
+    return np.frombuffer(theirs.values, "<f2").astype(np.float32).reshape(2, -1)
+
+
+def _lacks_means(theirs: BatchStatistics, own_means: Vector) -> bool:
+    ratios, logs = _ratios_and_logs(theirs)
+    is_far = np.abs(ratios - own_means / np.exp(logs)) > _DISTANCE_MAX
+    return not theirs.means and bool(is_far[np.abs(ratios) > _RATIO_MAX].any())
+
+
 def _stated(theirs: BatchStatistics, own_means: Vector) -> Vector:
     """Decode a peer's statistics."""
-    ratios, logs = np.frombuffer(theirs.values, "<f2").astype(np.float32).reshape(2, -1)
+    ratios, logs = _ratios_and_logs(theirs)
     means, is_coarse = ratios * np.exp(logs), np.abs(ratios) > _RATIO_MAX
     if len(theirs.means) == 4 * is_coarse.sum():
         means[is_coarse] = np.frombuffer(theirs.means, "<f4")
