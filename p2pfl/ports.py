@@ -129,6 +129,8 @@ class Teacher:
 
     ROW_SHARE = 0.49
     LABEL_SHARE = 0.25
+    UNKNOWN_BELOW = 0.01
+    """Has no effect; learners written for release 0.14 may read it."""
 
     weights: Vector
     classes: NDArray[np.bool_]
