@@ -370,7 +370,7 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
         "keep": "results.keep",
         "keep_sealed": "results.keep_sealed",
         "today": "results.today",
-        "run_number": "shared.run_number",
+        "run_number": "shared.record.run",
     },
     # in a lockstep, `Node.trainer` is a `Progress`
     "node.training.progress:Progress": {"spending": "compat.adapters:no_spending"},
