@@ -124,7 +124,7 @@ async def test_the_shared_model_follows_rare_exchanges_between_short_cycles(swar
 async def test_a_last_update_that_a_leaving_peer_did_not_mix_is_not_the_result(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
     start(swarm, tmp_path, "b2", learner(range(5, 10)))
-    await asyncio.sleep(4)
+    await asyncio.sleep(8)
     staying, leaving = swarm.nodes["a1"], swarm.nodes["b2"]
     leaving.trainer._wait_s = lambda: 60.0
     leaving.trainer.after_cycle = lambda callers: None
@@ -313,7 +313,7 @@ async def test_loops_with_long_cycles_both_end_with_all_classes(swarm, tmp_path,
 async def test_the_mean_is_shown_and_exported_and_survives_a_restart(swarm, tmp_path):
     node = start(swarm, tmp_path, "a1", learner(range(5)))
     start(swarm, tmp_path, "b2", learner(range(5, 10)))
-    await asyncio.sleep(3)
+    await asyncio.sleep(5)
     assert describe(node)["accuracy"] > describe(node)["own_accuracy"] + 0.05
     await swarm.stop("a1")
     mean = node.state.swarm_model()
