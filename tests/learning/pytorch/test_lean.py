@@ -35,6 +35,7 @@ async def test_lean_nodes_learn_and_resume_with_their_estimates_and_moments(tmp_
 
     def start(name, **options):
         options |= {"bind": "127.0.0.1", "mdns": False, "device": "cpu", "name": name}
+        options["train"] = {"drift_correction": True}
         return p2pfl.start_node("lean", task=str(task), state_dir=tmp_path / name, **options)
 
     async with start("a") as a, start("b", peers=[a.node.transport.address]), asyncio.timeout(120):
