@@ -18,8 +18,8 @@ from p2pfl.support.registry import Registry, checked_share, guarded
 HORIZON_CYCLES = 40
 """The default rule counts ages from so long before a model fell behind, however old the swarm."""
 STALE_AGE = 0.8
-"""A model with this share of its peer's age counts in full, since catching up costs the momentum
-and the drift correction."""
+"""A model with this share of its peer's age counts in full, since catching up costs the
+momentum."""
 STEEPNESS = 8
 """Multiplies `gossip.staleness_exponent`, so that by default little is left of half the age."""
 
