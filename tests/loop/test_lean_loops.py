@@ -63,7 +63,7 @@ def test_two_loops_meet_between_their_optima(mishap):
     def program(target, mishap):
         model = network()
         optimizer = torch.optim.SGD(model.parameters(), 0.01)
-        with join(model, optimizer) as swarm:
+        with join(model, optimizer, train={"drift_correction": True}) as swarm:
             meet(swarm)
             state = swarm._session.state
             train(model, optimizer, swarm, target, 40)
