@@ -44,7 +44,6 @@ from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import StartGate, Worker, background
 from p2pfl.node import Node
-from p2pfl.node.model_change import convert_checkpoint
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
@@ -300,6 +299,8 @@ def _open_state_directory(
     lasting.unsaved = None
     saved = None
     if role.follower is not None:
+        from p2pfl.node.model_change import convert_checkpoint  # most nodes keep their model
+
         saved = convert_checkpoint(files, learner, role.follower)
     scratch = _scratch(ready, path)
     saved = saved or checkpoints.load(scratch if with_defaults(learner).is_lean else None)

@@ -17,7 +17,6 @@ from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.storage.protection import Protected, protect
 from p2pfl.node import Node
-from p2pfl.node.model_change import Follower, NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 
 if TYPE_CHECKING:
@@ -30,6 +29,7 @@ if TYPE_CHECKING:
     from p2pfl.learning.partition import Shard
     from p2pfl.learning.private.private import Mechanism
     from p2pfl.learning.task import Task
+    from p2pfl.node.model_change import Follower, NodeView
 
 Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]

@@ -22,7 +22,6 @@ from p2pfl.errors import ConfigError, lack_of_memory, memory_errors
 from p2pfl.lan.worker import StartGate, background
 from p2pfl.learning.task.task_loader import name_in_memory
 from p2pfl.node import Node
-from p2pfl.node.model_change import run_following
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Learner, PeerAnnouncement
 from p2pfl.support.pinned import pin_package
@@ -374,7 +373,12 @@ async def run_node(
         stack = await outer.enter_async_context(AsyncExitStack())
         with memory_errors():
             first = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
-        running = run_following(first, ready.role.follower, reopen, asyncio.to_thread)
+        if ready.role.follower is None:
+            running = first.run()
+        else:
+            from p2pfl.node.model_change import run_following  # most nodes keep their model
+
+            running = run_following(first, ready.role.follower, reopen, asyncio.to_thread)
         try:
             async with background(node=running) as (task,):
                 handle = RunningNode(first.node, task, ready.role.sums)

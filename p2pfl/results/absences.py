@@ -30,7 +30,6 @@ from p2pfl.core.wire.messages import Count, NodeId, Packet
 from p2pfl.errors import WireError
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
-from p2pfl.results import handover
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line
 
@@ -135,7 +134,8 @@ class Absences:
         absent = of_away.sum(axis=0)
         if own.size <= _CLASSES_MAX:
             self._levels = np.frexp(np.append(own, absent))[1].astype(np.uint8).tobytes()
-        older = (one for one in record.present if self._is_of_0_14(one))
+        telling = (one for one in record.present if any(record.known[one].stated[1 + own.size :]))
+        older = (one for one in telling if self._is_of_0_14(one))
         absent = np.maximum(absent, self._rows(older, own.size)[:, 1].max(axis=0, initial=0))
         classes = absent > ABSENT_SHARE * (absent + present)
         remaining = present / np.maximum(absent + present, 1)
@@ -147,11 +147,15 @@ class Absences:
         node.learner.keep_classes(await self._shared.teacher_of(classes, may_need_one=may_need_one))
         stand_in, may_ask = self._shared.stand_in, self._tells and not node.throttle.plan
         if stand_in is not None and stand_in.provenance.at != self._asked_for and may_ask:
+            from p2pfl.results import handover  # only an absence needs it
+
             self._asked_for = stand_in.provenance.at
             self._spawn(handover.fetch_teacher(node, self._shared, stand_in), name="teacher")
 
     def teacher_for(self, request: bytes) -> Checkpoint | None:
         """Answer a peer that asks for the teacher; that would reveal withheld classes."""
+        from p2pfl.results import handover
+
         age = self._node.state.age
         return handover.teacher_for(request, self._shared, age) if self._tells else None
 
