@@ -8,7 +8,7 @@ These are all the models that a node holds in gossip:
     teacher    a mean from before a member left, and two later ones that may follow it (the same)
     sealed     the last model that all sites have signed (`result_store.py`)
     proposed   those that the sites are about to sign (`copies.py`)
-    best       the best on its test data, on the disk
+    best       the best on its test data, on the disk (`best_model.py`)
     history    earlier ones, and the result of each run, on the disk
     good       the last sound weights, in case training diverges (`node/training/rollback.py`)
 
@@ -43,16 +43,15 @@ from p2pfl.core.results.provenance import (
     SEALED,
     SHARED,
     Provenance,
-    Score,
     is_negligible,
 )
 from p2pfl.node.result import Result
 from p2pfl.node.work import Spawn, frozen_copy
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore
 from p2pfl.results.absences import Absences
+from p2pfl.results.best_model import BestModel
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
-from p2pfl.results.rules.score_watch import ScoreWatch
 from p2pfl.results.shared_model import SharedModel
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
@@ -73,7 +72,7 @@ class Keeper:
         saved: the checkpoint that the node starts from.
 
     Attributes:
-        watch: warns of a fall of the score.
+        best: has the best model, and warns of a fall of the score.
         results: stores sealed models.
         shared: has the mean from the time when the swarm last trained together.
     """
@@ -81,13 +80,12 @@ class Keeper:
     def __init__(
         self, node: Components, store: ModelStore, executor: Executor, saved: Checkpoint
     ) -> None:
-        self.watch = ScoreWatch()
         self._node = node
         self._store = store
         self._state = node.state
         self._executor = executor
         self._writer = ModelWriter(node, store, executor)
-        shared, self._best = store.earlier(saved)
+        shared, best = store.earlier(saved)
         self.results = ResultStore(node, store, self._writer)
         self.shared = SharedModel(
             node,
@@ -98,7 +96,15 @@ class Keeper:
             model=shared,
             on_new_company=self._make_history_due,
         )
-        self._evaluated: dict[str, tuple[float, Evaluation]] = {}
+        self.best = BestModel(
+            node,
+            store=store,
+            results=self.results,
+            writer=self._writer,
+            shared=self.shared,
+            provenance=best,
+        )
+        self._shared_evaluated: tuple[float, Evaluation] | None = None
         self._listed: tuple[Provenance, Listing] | None = None
         self._absences: Absences | None = None
         self._told_idle: set[str] = set()
@@ -130,7 +136,7 @@ class Keeper:
         has_own_end = self.shared.has_common_end
         shared = self.shared.described() if self._store.is_enabled and not has_own_end else None
         stored = self._stored_seals() if sealed else Listing([])
-        choice = stored.choose(Unsealed(self.latest(), shared, self._best))
+        choice = stored.choose(Unsealed(self.latest(), shared, self.best.provenance))
         return Result(*choice, partial(self._weights, choice.name))
 
     def to_seal(self, mean_has_all: bool) -> Result:
@@ -174,7 +180,7 @@ class Keeper:
 
     def has(self, choice: str | None) -> bool:
         """Whether there is a model of this name yet."""
-        kept = {SHARED: self._in_memory(SHARED), BEST: self._best}
+        kept = {SHARED: self._in_memory(SHARED), BEST: self.best.provenance}
         return kept.get(choice or "", True) is not None
 
     def model(self, name: str) -> Checkpoint | None:
@@ -203,7 +209,7 @@ class Keeper:
         if self._is_present(name):
             return None
         sealed = self.sealed.provenance if self.sealed else None
-        kept = {SHARED: self.shared.described(), BEST: self._best}.get(name, sealed)
+        kept = {SHARED: self.shared.described(), BEST: self.best.provenance}.get(name, sealed)
         return kept.at if kept else math.inf
 
     def _is_present(self, name: str) -> bool:
@@ -213,7 +219,7 @@ class Keeper:
         """Return the name of what `model` has returned, or else its id."""
         if model is None or model.provenance.has_mean:
             return LATEST if model is None else MEAN
-        kept = {SHARED: self.shared.described(), BEST: self._best}
+        kept = {SHARED: self.shared.described(), BEST: self.best.provenance}
         names = (name for name, one in kept.items() if one and one.at == model.provenance.at)
         return next(names, model_id(model.provenance))
 
@@ -235,21 +241,16 @@ class Keeper:
         if weights is None:
             return
         self.shared.observe()
-        self._warn(score, found, age)
-        if self.is_best(found):
-            self._best = replace(self.latest().of_model(MEAN), age=age, score=score)
-            self._writer.pending[BEST] = self.results.model(weights(), self._best)
-            self._evaluated[BEST] = self._best.at, found
+        self.best.on_evaluation(score, found, age, weights)
 
     def on_new_data(self) -> None:
         """Note that this node has got training data which earlier models have not seen."""
         self.shared.has_untrained_data = True
 
     def on_new_test_data(self) -> None:
-        """Have the shared model scored again, and the best one chosen anew."""
-        self._evaluated.clear()
-        self._best = self._best and replace(self._best, score=None)
-        self.watch = ScoreWatch()
+        """Have the shared and the best model scored again."""
+        self._shared_evaluated = None
+        self.best.on_new_test_data()
 
     async def score_kept(
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
@@ -261,35 +262,17 @@ class Keeper:
         if shared is not None and self._evaluation_of(SHARED, shared.provenance) is None:
             if (found := await evaluate(shared.weights)) is None:
                 return None
-            self._evaluated[SHARED] = shared.provenance.at, found
+            self._shared_evaluated = shared.provenance.at, found
             self.shared.on_evaluation(shared, found)
         result = self.choose(sealed=False)
         found = self._evaluation_of(result.name, result.provenance)
         return None if found is None else (found, result.age, result.name)
 
     def _evaluation_of(self, name: str, model: Provenance) -> Evaluation | None:
-        at, found = self._evaluated.get(name, (None, None))
-        return found if at == model.at else None
-
-    def is_best(self, found: Evaluation) -> bool:
-        """Whether a model with this evaluation is to be kept as the best; any thread may ask."""
-        score = self.results.score_of(found)
-        best = self._best.score if self._best else None
-        if score is None or not self._store.is_enabled:
-            return False
-        return best is None or not score.is_comparable(best) or score.beats(best)
-
-    def _warn(self, score: Score, found: Evaluation, age: int) -> None:
-        known = set(self.watch.warnings)
-        changes = self.shared.record.changes
-        self.watch.record(
-            score, found.chance, age, changes, self._node.clock(), found.narrow_accuracy
-        )
-        for kind, text in self.watch.warnings.items():
-            if kind not in known:
-                log.warning("%s", text)
-                if not score.is_private:
-                    self._node.recorder.notice(kind, text)
+        if name == BEST:
+            return self.best.evaluation
+        at, found = self._shared_evaluated or (None, None)
+        return found if name == SHARED and at == model.at else None
 
     def _tell_of_idle(self) -> None:
         """Say once why the result stands still, although a member is here and takes steps."""
@@ -308,7 +291,7 @@ class Keeper:
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score by kind; none if the test data are private."""
-        return {} if self._node.config.hides_test_results else dict(self.watch.warnings)
+        return {} if self._node.config.hides_test_results else dict(self.best.warnings)
 
     # --- writing ----------------------------------------------------------------------------------
 

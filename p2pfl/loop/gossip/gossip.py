@@ -185,7 +185,7 @@ class GossipLoop(Loop):
 
     def report(self, found: Evaluation) -> None:
         """See `Loop`."""
-        weights = self._model.evaluated(is_best=self._keeper.is_best(found))
+        weights = self._model.evaluated(is_best=self._keeper.best.is_beaten_by(found))
         self._thread.report(found, weights, self._model.shown)
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:

@@ -217,7 +217,7 @@ class OwnSteps:
 
     def report(self, found: Evaluation) -> None:
         """Record an evaluation of the model that the program holds, or was last shown."""
-        weights = self.model.evaluated(is_best=self._thread.keeper.is_best(found))
+        weights = self.model.evaluated(is_best=self._thread.keeper.best.is_beaten_by(found))
         self._thread.report(found, weights, None)
 
     # --- meetings --------------------------------------------------------------------------------
