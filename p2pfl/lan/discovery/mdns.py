@@ -175,8 +175,7 @@ class Mdns:
                     failure = error  # the other family may work
                     continue
                 stack.push_async_callback(_say_goodbye, responder)
-                # a cancelled wait would cancel zeroconf's own future, and its sockets never close
-                await asyncio.shield(responder.zeroconf.async_wait_for_start())
+                await _wait_for_start(responder)
                 zeroconf_internals.hear_only(responder.zeroconf, [one.index for one in self._used])
                 await stack.enter_async_context(self._browser(responder))
                 if zeroconf_internals.can_send(responder.zeroconf):
@@ -395,6 +394,18 @@ def _announce_again(zeroconfs: Sequence[Zeroconf], service: AsyncServiceInfo) ->
     """
     for zeroconf in zeroconfs:
         zeroconf.async_send(zeroconf.generate_service_broadcast(service, None))
+
+
+async def _wait_for_start(responder: AsyncZeroconf) -> None:
+    """Wait until zeroconf has opened its sockets.
+
+    Cancelling zeroconf's own wait would leave them open for good, so it is shielded. It then fails
+    once the responder is closed, and asyncio would print that error if it were raised.
+    """
+    starting = asyncio.gather(responder.zeroconf.async_wait_for_start(), return_exceptions=True)
+    (error,) = await asyncio.shield(starting)
+    if error is not None:
+        raise error
 
 
 async def _say_goodbye(responder: AsyncZeroconf) -> None:

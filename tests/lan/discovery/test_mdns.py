@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import sys
 from contextlib import aclosing
@@ -20,7 +21,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.discovery import mdns as mdns_module
 from p2pfl.lan.discovery import zeroconf_internals
 from p2pfl.lan.discovery.announcement import SERVICE, Announcement, incompatibility, parse_record
-from p2pfl.lan.discovery.mdns import Mdns, _shared_last
+from p2pfl.lan.discovery.mdns import Mdns, _shared_last, browse
 from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.worker import background
 from p2pfl.ports import PeerAnnouncement
@@ -297,3 +298,18 @@ def test_a_query_spares_only_the_nodes_that_were_just_heard():
     cache.async_add_records([fresh, old])
     mdns_module._query([SimpleNamespace(cache=cache, async_send=sent.append)])
     assert [record for record, _ in sent[0].answers] == [fresh]
+
+
+@pytest.mark.parametrize("turns", range(1, 8))
+async def test_stopping_while_zeroconf_starts_leaves_no_error_behind(turns) -> None:
+    loop, unhandled = asyncio.get_running_loop(), []
+    loop.set_exception_handler(lambda _, context: unhandled.append(context))
+    before = asyncio.all_tasks()
+    async with background(browsing=browse(60, ["lo"])):
+        for _ in range(turns):
+            await asyncio.sleep(0)
+    while asyncio.all_tasks() - before:  # noqa: ASYNC110 (awaiting a task would retrieve its error)
+        await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    gc.collect(0)
+    assert not unhandled
