@@ -45,7 +45,10 @@ def test_the_page_opens_on_the_run_and_has_the_protocol_one_click_away(browser: 
         result = {"id": "3fa91c0b22de", "sites": ["n1", EVIL], "score": "AUC 0.91", "ago_s": 4.0}
         text = "training at 2 sites; `p2pfl finish` ends it, not `<b>site-1</b>`"
         run = {"state": "training", "text": text, "members": 3, "result": result}
+        node.publish(progress=run)
+        wait(page, "headline", "confirmed by 2 nodes")
         node.publish(progress=run, is_keyed=True)
+        wait(page, "headline", "signed by 2 nodes")
         wait(page, "progress", "training at 2 nodes; p2pfl finish ends it, not `<b>site-1</b>`")
         assert page.locator("#progress *").all_text_contents() == ["p2pfl finish"]
         assert "signed by 2 nodesAUC 0.91 · model 3fa91c0b22de" in page.text_content("#headline")

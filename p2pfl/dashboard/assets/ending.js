@@ -47,7 +47,7 @@ export class Ending {
     card.dataset.kind = isPartial(view) ? "partial" : "complete";
     setText(byId("ending-title"), isPartial(view) ? "The run has ended without all nodes" : "The run has ended");
     const model = view.label ? `a model that predicts ${view.label}` : "one model";
-    setText(byId("ending-result").firstChild, `The result is ${model}, ${makers(result)}.`);
+    setText(byId("ending-result").firstChild, `The result is ${model}, ${makers(result, view)}.`);
     byId("ending-missing").hidden = !isPartial(view);
     setText(byId("ending-missing").firstChild, result.shortfall ? `It is partial, since ${ofNodes(result.shortfall, view)}.` : "It is partial for this node.");
     setText(byId("ending-score"), result.score ? `${ofNodes(result.score, view)}.` : "");
@@ -61,9 +61,12 @@ export class Ending {
   }
 }
 
+// Nodes of an open swarm have no certificates, and sign nothing.
+export const confirmedBy = (view) => (view.is_keyed ? "signed by" : "confirmed by");
+
 // Who has signed a model need not have trained it, and earlier releases tell only the former.
-function makers({ sites, trained_by }) {
-  return trained_by?.length ? `trained by ${listed(trained_by)}` : `signed by ${listed(sites)}`;
+function makers({ sites, trained_by }, view) {
+  return trained_by?.length ? `trained by ${listed(trained_by)}` : `${confirmedBy(view)} ${listed(sites)}`;
 }
 
 function endingParts() {

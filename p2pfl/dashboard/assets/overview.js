@@ -2,7 +2,7 @@
 // In a swarm with tables it adds each site's rows and its score alone, from `/v1/data`.
 
 import { byId, el, named, setAttributes, setFacts, setItems, setSentence, setText } from "./dom.js";
-import { finalOf } from "./ending.js";
+import { confirmedBy, finalOf } from "./ending.js";
 import { counted, isKnown, ofNodes, shortened, write } from "./format.js";
 import { isMet, stateOf } from "./swarm.js";
 
@@ -134,7 +134,7 @@ export class Overview {
     }
     if (result && !is_told) {
       const note = [ofNodes(result.score ?? "", view), `model ${result.id}`, write.ago(result.ago_s)];
-      facts.push(["result so far", `signed by ${counted(result.sites.length, "node")}`, note.filter(Boolean).join(" · ")]);
+      facts.push(["result so far", `${confirmedBy(view)} ${counted(result.sites.length, "node")}`, note.filter(Boolean).join(" · ")]);
     }
     setFacts(byId("headline"), facts);
     const commands = view.label ? "p2pfl predict, serve or export" : "p2pfl export";

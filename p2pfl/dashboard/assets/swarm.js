@@ -30,7 +30,7 @@ export const STATES = {
   resting: ["trains rarely, because no node learns anything new", circle(1)],
   "no data": ["has no data; mixes and keeps the model", circle(1) + circle(0.7)],
   "on the roster": ["answers questions with secure sums, and sends no model", circle(1)],
-  finished: ["has signed the result of the run", circle(1)],
+  finished: ["has confirmed the result of the run", circle(1)],
   downloading: ["pulls the swarm's model", square],
   leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],
