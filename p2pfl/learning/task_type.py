@@ -140,8 +140,9 @@ def with_hyperparameters(task: Task, **given: Any) -> Task:
     changes = {key: value for key, value in given.items() if value is not None}
     if "learning_rate" in changes and callable(task.optimizer):
         raise TaskError(
-            f"{task.name}: optimizer() brings its own learning rate, "
-            f"{changes['learning_rate']:g} is for plain SGD"
+            f"{task.name}: optimizer() brings its own learning rate, so "
+            f"{changes['learning_rate']:g} would be ignored; set the rate in that function, and "
+            "leave out --learning-rate or the key learning_rate"
         )
     return replace(task, **changes) if changes else task
 

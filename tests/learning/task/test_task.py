@@ -272,7 +272,7 @@ def test_a_task_can_be_given_another_learning_rate_and_batch_size():
 def test_a_learning_rate_for_a_task_with_its_own_optimizer_is_refused():
     own = replace(find_task("digits"), name="mine.py", optimizer=lambda parameters: None)
     assert with_hyperparameters(own, batch_size=4).batch_size == 4
-    with pytest.raises(TaskError, match=r"mine\.py: optimizer\(\) brings its own learning rate"):
+    with pytest.raises(TaskError, match=r"mine\.py: optimizer\(\) brings .* in that function"):
         with_hyperparameters(own, learning_rate=0.01)
 
 
