@@ -173,9 +173,10 @@ def export(
         return tuned[0].saved
 
     def rebuild_loop(found: CheckpointFile) -> Checkpoint:
+        from p2pfl.core.parameters.names import names_in
         from p2pfl.learning.task.pretrained import save_rebuilt
 
-        classes = list(filter(None, found.about.get("classes", "").split(", ")))
+        classes = list(names_in(found.about, "classes"))
         save_rebuilt(found.saved.learner, exporting.whole_model(state_dir, found), classes, out)
         return found.saved
 

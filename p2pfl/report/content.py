@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol, cast
 
 from p2pfl import __version__, product_loader
+from p2pfl.core.parameters.names import names_in
 from p2pfl.core.parameters.parameters import OPAQUE, Layout
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SIGNED_AT, STEPS, Seal
@@ -204,8 +205,7 @@ def _seal_of(saved: SavedModel, path: Path) -> Seal:
 
 
 def _task(about: Mapping[str, str]) -> Subject:
-    classes, columns = (about.get(key, "").split(", ") for key in ("classes", "columns"))
-    return Subject("task", "", tuple(filter(None, classes)), tuple(filter(None, columns)))
+    return Subject("task", "", names_in(about, "classes"), names_in(about, "columns"))
 
 
 def _sealed_at(seal: Seal, now: float) -> str:

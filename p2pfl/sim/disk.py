@@ -10,6 +10,7 @@ from errno import ENOSPC
 from pathlib import Path
 
 from p2pfl.core.parameters import Layout
+from p2pfl.core.parameters.names import as_metadata
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.results.listing import Listed, Listing, model_id
 from p2pfl.core.results.provenance import LATEST, MEAN
@@ -43,7 +44,7 @@ class File:
 
     def stored(self, name: str = MEAN) -> StoredModel:
         """A copy of it, as a real file would be read."""
-        about = {name.replace(" ", "_"): text for name, text in self.layout.facts.items()}
+        about = as_metadata(self.layout.facts)
         about["layout"] = self.layout.digest
         saved = replace(without_training(self.saved.as_model(name)), peers=self.saved.peers)
         return StoredModel(_FOLDER / self.id, self.layout, _copy(saved), about)

@@ -19,6 +19,7 @@ from p2pfl.lan.credentials.keys import NodeKey
 from p2pfl.lan.storage.checkpoint_file import write
 from p2pfl.lan.storage.export import export
 from p2pfl.lan.storage.identity import STUDY_FOLDER
+from p2pfl.learning.data.data import Schema
 from p2pfl.products.study.approval import STUDY_FILE
 from p2pfl.products.tables.task.samples import LABEL, sample_files
 from p2pfl.report.figures import Figures, Gain, Subgroup, Subgroups
@@ -426,3 +427,14 @@ def test_a_loop_that_gossips_is_told_how_a_loop_gets_a_seal(tmp_path):
     with join("kitchen", np.zeros(2), **options) as swarm:
         swarm.mix(np.ones(2))
     assert "train in `swarm.epochs(...)`, or in lockstep" in refusal("report", tmp_path)
+
+
+@pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])
+def test_a_class_with_a_comma_stays_one_class(tmp_path, name):
+    classes = ("oak, red", "ash")
+    layout = Layout((Entry("bias", (2,)),), Schema(classes).facts())
+    weights = np.ones(2, np.float32)
+    file = exported(tmp_path, layout, weights, seal_of(layout, weights, {"north": {}}), name)
+    about = read_model(file).about
+    assert (about["classes"], json.loads(about["classes_json"])) == ("oak, red, ash", [*classes])
+    assert "chooses among “oak, red” and “ash”." in page_of(file).text

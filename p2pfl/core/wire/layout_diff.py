@@ -13,6 +13,7 @@ from itertools import takewhile
 from operator import eq
 
 from p2pfl.core.parameters import SQRT, Layout
+from p2pfl.core.parameters.names import AmbiguousNames
 from p2pfl.core.wire.messages import DESCRIPTION_BYTES_MAX
 
 _TEXT_BYTES_MAX = 1 << 20
@@ -73,7 +74,9 @@ def fix(layout: Layout, description: bytes) -> str:
     if ours.get(_CLASSES) != theirs.get(_CLASSES):
         names = {name for one in (ours, theirs) for name in one.get(_CLASSES, "").split(", ")}
         listed = json.dumps(sorted(names - {""}), ensure_ascii=False)
-        listed = listed if len(listed) <= _SHOWN and "... hash" not in listed else "[...]"
+        is_split_wrongly = isinstance(layout.facts.get(_CLASSES), AmbiguousNames)
+        if is_split_wrongly or len(listed) > _SHOWN or "... hash" in listed:
+            listed = "[...]"
         return f"list all classes alike on both, also those that a site lacks: classes = {listed}"
     last = next((key for key in reversed(ours) if key.startswith(_SHAPE)), "")
     if last in theirs and ours[last] != theirs[last]:

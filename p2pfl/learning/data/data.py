@@ -13,6 +13,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import chunks
+from p2pfl.core.parameters.names import joined
 from p2pfl.errors import TaskError
 from p2pfl.learning.partition import RULES, Partition, Shard, shards, shifted
 from p2pfl.learning.validation import Arrays, checked_data, describe
@@ -76,7 +77,7 @@ class Schema:
 
         if not isinstance(preprocessing, str | None):
             preprocessing = json.dumps(preprocessing, sort_keys=True, default=plain)
-        facts = {"classes": ", ".join(self.classes), "columns": ", ".join(self.columns)}
+        facts = {"classes": joined(self.classes), "columns": joined(self.columns)}
         facts["preprocessing"] = preprocessing or ""
         return {key: text for key, text in facts.items() if text}
 

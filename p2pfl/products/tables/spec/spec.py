@@ -15,6 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
+from p2pfl.core.parameters.names import joined
 from p2pfl.product_loader import SPEC_FACT
 from p2pfl.products.media import Backbone
 from p2pfl.products.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
@@ -154,8 +155,8 @@ class Spec(StrictRecord):
         no_layers = "no layers, as with --epsilon" if usual_hidden(self.columns) else "no layers"
         models = ", ".join(sorted({one.name for one in self.backbones.values()}))
         return ({"backbones": models} if models else {}) | {
-            "classes": ", ".join(self.classes) or "a number",
-            "columns": ", ".join(self.kinds),
+            "classes": joined(self.classes) or "a number",
+            "columns": joined(list(self.kinds)),
             "hidden": ", ".join(map(str, self.hidden)) or no_layers,
             "label": self.label.name,
             SPEC_FACT: self.model_dump_json(),
