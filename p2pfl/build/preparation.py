@@ -7,18 +7,18 @@ import math
 import os
 import secrets
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from p2pfl import product_loader
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.build.role import MakeLearner, Role, products
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.core.wire import wire
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
@@ -26,6 +26,7 @@ from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.credentials.keys import parse_node
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.announcement import Announcement, keyed_name
+from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.partition import Shard, parse_partition, parse_shard
@@ -44,6 +45,7 @@ log = logging.getLogger(__name__)
 
 _PLACEHOLDER_ID = "0" * 32
 """Stands in for the node id until the state directory is opened."""
+_NOT_SHARING = {"share_stats": False}
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,12 +229,27 @@ def _role(
         return _without_data(config, invitation)
     if make_learner is None and product_loader.may_be_table(config.task):
         return products.TableRole(config, seed, _likely_state_path(config))
-    if config.table != TableConfig():
-        option = min(config.table.model_fields_set).replace("_", "-")
+    if given := config.table.model_dump(exclude_defaults=True, exclude={"share_stats"}):
+        option = min(given).replace("_", "-")
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
-    if make_learner is not None:
-        return Role(config, make_learner)
-    return from_task(config, seed)
+    if make_learner is None:
+        return from_task(_with_earlier_sharing(config), seed)
+    if not config.shares_stats:
+        raise ConfigError(
+            "--no-share-stats is for a table or a task, since a loop publishes its scores; "
+            'train.weighting = "equal" withholds its rows and classes'
+        )
+    return Role(config, make_learner)
+
+
+def _with_earlier_sharing(config: DeviceConfig) -> DeviceConfig:
+    """Keep the `--no-share-stats` of a task's last start, as a table's node does."""
+    if "share_stats" not in config.table.model_fields_set:
+        with suppress(StateError):
+            if state_files.read_task(_likely_state_path(config)).get("table") == _NOT_SHARING:
+                log.warning("--no-share-stats holds as at the last start; --share-stats ends that")
+                return config.model_copy(update={"table": TableConfig(share_stats=False)})
+    return config
 
 
 def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
@@ -253,9 +270,17 @@ def _from_task(
     # `export` must never run the program that an object came from, as if it were a task file
     source = str(task.path or task.name) if in_memory is None else config.task
     located = config.model_copy(update={"task": source})
-    recipe = located.model_dump_json(include={"swarm", "privacy", *TASK_OPTIONS})
+    stored: dict[str, Any] = dict.fromkeys(("swarm", "privacy", *TASK_OPTIONS), True)
+    if not config.shares_stats:
+        stored["table"] = set(_NOT_SHARING)
+    recipe = located.model_dump_json(include=stored)
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:
+        if not config.shares_stats:
+            raise ConfigError(
+                f"{task.name}: swarm_scaling publishes statistics, which --no-share-stats forbids; "
+                "scale by public constants instead, or give --share-stats"
+            )
         role = products.ScaledRole(config, task, shard, seed, _likely_state_path(config))
         role.recipe, role.label = recipe, label
         return role

@@ -109,7 +109,7 @@ class TableConfig(Frozen):
         (), description="columns, such as sex, for each of whose groups `p2pfl report` gives scores"
     )
     share_stats: bool = Field(
-        True, description="publish statistics of the table's columns to the swarm"
+        True, description="publish statistics of a table's columns, or a task's rows by class"
     )
 
     @field_validator(
@@ -248,7 +248,7 @@ class DeviceConfig(NodeConfig):
         description="process niceness: 0 is normal, 19 the lowest priority; below 0 needs root",
     )
     learning_rate: Positive | None = Field(
-        None, description="learning rate of plain SGD, in place of the task's"
+        None, description="learning rate in place of the task's, unless its optimizer() sets one"
     )
     batch_size: Count | None = Field(
         None, description="samples per local step, in place of the task's"

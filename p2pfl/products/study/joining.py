@@ -244,7 +244,8 @@ def _check_own(study: Study, config: DeviceConfig) -> None:
     if study.task is None:  # a task file may register rules and codecs
         check_config(config)
     if study.spec is None and config.table != TableConfig():
-        option = min(config.table.model_fields_set).replace("_", "-")
+        option = min(config.table.model_dump(exclude_defaults=True)).replace("_", "-")
+        option = option.replace("share-stats", "no-share-stats")
         raise ConfigError(f"--{option} is for a table, but the study has a task file; leave it out")
 
 

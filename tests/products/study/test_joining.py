@@ -142,7 +142,7 @@ def test_a_site_names_its_own_group_only_if_its_table_lacks_the_studys(tmp_path)
 def test_what_the_node_would_refuse_is_refused_before_the_approval(tmp_path):
     with pytest.raises(ConfigError, match="HOST:PORT"):
         checked(tmp_path, invitation_to(), peers=["hub"])
-    with pytest.raises(ConfigError, match="--share-stats is for a table"):
+    with pytest.raises(ConfigError, match="--no-share-stats is for a table"):
         checked(tmp_path, invitation_to(**task_keys(TASK)), table={"share_stats": False})
     with pytest.raises(StateError, match="a directory above it, is a file"):
         checked(tmp_path, invitation_to(), state_dir=str(tmp_path / "north.csv" / "state"))
