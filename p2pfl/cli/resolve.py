@@ -7,7 +7,9 @@ Every command reads it the same way, in this order:
     an address           192.168.1.5:4000, for commands that ask a running node
     a name on the LAN    through mDNS, for the same commands
 
-A word that fits two nodes of this device is refused, with the path of each.
+A word that fits two nodes of this device is refused, with the path of each. A name can also belong
+to a node with a --state-dir of its own, or to that of the system's service. If such a node has
+replaced the one that the name finds, it is taken, and a note says so.
 If no node matches, the error lists what was seen instead and which option to give.
 """
 
@@ -21,11 +23,21 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.cli.access import KEY_FIX, observer, saved_credentials
-from p2pfl.errors import ConfigError, NetworkError, StateError
+from p2pfl.cli.output import echo
+from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
 from p2pfl.lan.addresses import join, numeric_host, parse
 from p2pfl.lan.discovery.announcement import is_keyed, keyed_name
 from p2pfl.lan.discovery.mdns import browse
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, LOCK, default_path, is_in_use, swarm_of
+from p2pfl.lan.storage.identity import (
+    IDENTITY,
+    JOURNAL,
+    LOCK,
+    default_path,
+    file_name,
+    is_in_use,
+    swarm_of,
+)
+from p2pfl.lan.storage.namesakes import noted_in
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.support import shell
 from p2pfl.support.text import nfc
@@ -34,14 +46,19 @@ if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
 
 BROWSE_S = 2.0
+SERVICE_STATES = Path("/var/lib/p2pfl")
+"""Holds the default state directories of examples/p2pfl-node.service; only root can read it."""
 
 
-def state_dir_of(which: str, swarm: str | None = None, *, must_run: bool = False) -> Path | None:
+def state_dir_of(
+    which: str, swarm: str | None = None, *, must_run: bool = False, quiet: bool = False
+) -> Path | None:
     """The state directory that a word names; None if it names no node of this device.
 
     Args:
         which: as it was typed, since `./north` is only a path and `north` is a name too.
         must_run: the command is of no use with a stopped node, so one that runs goes first.
+        quiet: print no note of another node with that name.
 
     Raises:
         ConfigError: several nodes have that name.
@@ -49,7 +66,8 @@ def state_dir_of(which: str, swarm: str | None = None, *, must_run: bool = False
     folder = Path(os.path.expanduser(which))  # noqa: PTH111 (pathlib raises for an unknown user)
     is_folder = bool(which) and os.path.isdir(folder)
     here = [folder] if is_folder and _is_state_dir(folder) else []
-    found = _distinct([*here, *_named(nfc(which), swarm)])
+    named, services = _named(nfc(which), swarm), _named(nfc(which), swarm, SERVICE_STATES)
+    found = _distinct([*here, *named]) or services
     if must_run:
         found = [one for one in found if is_running(one)] or found
     if len(found) > 1:
@@ -57,7 +75,68 @@ def state_dir_of(which: str, swarm: str | None = None, *, must_run: bool = False
         raise ConfigError(
             f"{len(found)} nodes here are called '{which}', as `p2pfl status` shows; give {paths}"
         )
-    return next(iter(found), folder if is_folder else None)
+    if not found:
+        return folder if is_folder else None
+    if not named and found == here and which != folder.name:  # a path means what it says
+        return folder
+    others = _namesakes(found[0], services, nfc(which), swarm)
+    return _current(found[0], others, which, quiet=quiet)
+
+
+def _namesakes(found: Path, services: list[Path], which: str, swarm: str | None) -> list[Path]:
+    """The other nodes that were last started with the name in NAME or SWARM/NAME."""
+    given_swarm, _, name = which.rpartition("/")
+    swarm = given_swarm or swarm
+    others = list(services)
+    for path in noted_in(found):
+        from p2pfl.lan.storage.journal import read
+
+        with suppress(OSError, P2pflError):
+            starts = read(path / JOURNAL, "started") if (path / JOURNAL).is_file() else []
+            if all(one["name"] == name for one in starts[-1:]) and swarm in (None, swarm_of(path)):
+                others.append(path)
+    return _distinct([found, *others])[1:]
+
+
+def _current(found: Path, others: list[Path], which: str, *, quiet: bool) -> Path:
+    """Choose between the node that a name finds and its namesakes.
+
+    One that runs replaces one that does not. Of stopped nodes, the one that was started last
+    replaces the others of its swarm, so that stopping a node does not change what its name means.
+    """
+    if not others:
+        return found
+    other = max(others, key=_recency)
+    if is_running(found):
+        chosen = found
+    elif is_running(other):
+        chosen = other
+    else:
+        chosen = max((one for one in (found, *others) if _is_same_swarm(one, found)), key=_recency)
+    if not quiet and (chosen != found or is_running(other) or _recency(other) > _recency(found)):
+        rest = " or ".join(path_text(one) for one in (found, *others) if one != chosen)
+        state = "runs" if is_running(chosen) else "is stopped"
+        echo(
+            f"note: '{which}' means {path_text(chosen)}, which {state}; for another node of that "
+            f"name, give {rest}",
+            err=True,
+        )
+    return chosen
+
+
+def _recency(state_dir: Path) -> tuple[bool, float]:
+    """Whether a node runs, and when it was last started."""
+    try:
+        return is_running(state_dir), (state_dir / IDENTITY).stat().st_mtime
+    except OSError:
+        return False, 0.0
+
+
+def _is_same_swarm(one: Path, other: Path) -> bool:
+    try:
+        return one == other or swarm_of(one) == swarm_of(other)
+    except StateError:
+        return False
 
 
 def path_of(given: str, *, must_run: bool = False) -> Path:
@@ -82,12 +161,14 @@ def path_text(state_dir: Path) -> str:
 
 
 def own_state_dirs() -> list[Path]:
-    """All that a name can find: those in the current folder, and this user's default ones."""
+    """All that a name can find: those in the current folder, this user's and the service's."""
     found: list[Path] = []
     with suppress(OSError):
         found += sorted(Path().iterdir())
     with suppress(OSError, StateError):
         found += sorted(default_path("any", "any").parent.parent.glob("*/*"))
+    with suppress(OSError):
+        found += sorted(SERVICE_STATES.glob("*/*"))
     return _distinct([path for path in found if _is_state_dir(path)])
 
 
@@ -99,15 +180,16 @@ def _distinct(paths: Sequence[Path]) -> list[Path]:
     return list(found.values())
 
 
-def _named(which: str, swarm: str | None) -> list[Path]:
-    """The default state directories that exist for NAME or SWARM/NAME."""
+def _named(which: str, swarm: str | None, states: Path | None = None) -> list[Path]:
+    """The state directories for NAME or SWARM/NAME in `states`, by default this user's."""
     given_swarm, _, name = which.rpartition("/")
     swarm = given_swarm or swarm
     found = []
     with suppress(OSError, StateError, UnicodeError):  # as without a home directory
-        path = default_path(swarm or "any", name)
-        found = [path] if swarm else sorted(path.parent.parent.glob(f"*/{path.name}"))
-    return [path for path in found if name and _is_state_dir(path)]
+        states = states or default_path("any", "any").parent.parent
+        if name:
+            found = sorted(states.glob(f"{file_name(swarm) if swarm else '*'}/{file_name(name)}"))
+    return [path for path in found if _is_state_dir(path)]
 
 
 def _is_state_dir(path: Path) -> bool:
@@ -133,7 +215,7 @@ def credentials_for(
     if which is None or any(value is not None for value in keys.values()):
         return observer(**keys)
     try:
-        state_dir = state_dir_of(which, swarm, must_run=True)
+        state_dir = state_dir_of(which, swarm, must_run=True, quiet=True)
     except ConfigError:
         return None  # `find_running` says what is wrong with the name
     return None if state_dir is None else saved_credentials(state_dir)

@@ -10,14 +10,18 @@ import pytest
 
 from p2pfl import start_node
 from p2pfl.cli import resolve
-from p2pfl.cli.resolve import address_of, discover, state_dir_of
+from p2pfl.cli.resolve import address_of, as_path, discover, path_text, state_dir_of
+from p2pfl.core.parameters import Layout
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.discovery.announcement import keyed_name
-from p2pfl.lan.storage.identity import JOURNAL, StateDir, default_path
+from p2pfl.lan.storage import namesakes
+from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, default_path
 from p2pfl.lan.storage.journal import read
+from p2pfl.lan.storage.namesakes import leave_notes
 from p2pfl.ports import PeerAnnouncement
+from tests.build.test_arriving_data import until
 from tests.cli.commands import json_output, output, refusal
 
 KEY = SwarmKey.new()
@@ -175,3 +179,75 @@ async def test_every_command_takes_the_name_of_a_node(home, key):
     assert "no statistics of a table" in await run(refusal, "stats", "anna")
     assert "has no model 'abc'" in await run(refusal, "restore", "anna", "abc")
     assert "is not running" in await run(refusal, "page", "kitchen/anna")
+
+
+def started(path, name="anna", swarm="kitchen", at=0):
+    """The open state directory of a node that has left its notes, and was started at this time."""
+    state = StateDir.open(Path(path).absolute(), swarm=swarm, layout=Layout(()))
+    os.utime(state.path / IDENTITY, (at, at))
+    leave_notes(state.path, name, state.node)
+    return state
+
+
+@pytest.mark.parametrize("is_default", [True, False])
+def test_a_name_follows_the_node_that_has_replaced_its_own(home, capsys, is_default):
+    old = default_path("kitchen", "anna") if is_default else Path("anna")
+    started(old).close()
+    with started("second", at=1) as new:
+        assert state_dir_of("anna") == state_dir_of("anna", must_run=True) == new.path
+    capsys.readouterr()
+    assert state_dir_of("anna") == new.path  # `restore` needs it stopped
+    said = capsys.readouterr()
+    assert not said.out
+    assert all(path_text(path) in said.err for path in (old, new.path))
+    assert state_dir_of(as_path(old)) == old
+    started(old, at=2).close()
+    assert state_dir_of("anna") == old
+    assert not capsys.readouterr().err
+
+
+def test_a_namesake_in_another_swarm_is_taken_only_while_it_alone_runs(home, capsys):
+    old = default_path("kitchen", "anna")
+    started(old).close()
+    with started("second", swarm="attic", at=1) as new:
+        assert state_dir_of("anna") == new.path
+        assert state_dir_of("kitchen/anna") == state_dir_of("anna", "kitchen") == old
+        with started(old):
+            assert state_dir_of("anna") == old
+    assert state_dir_of("anna") == old
+    assert capsys.readouterr().err.count(path_text(new.path)) == 3
+
+
+@pytest.mark.parametrize("text", [None, "", "[]", '{"format": 1, "path": 3}', '{"format": 2}'])
+def test_a_note_that_is_outdated_or_damaged_is_ignored(home, capsys, text):
+    old = default_path("kitchen", "anna")
+    started(old).close()
+    started("second", at=1).close()
+    if text is None:
+        Path("second", IDENTITY).unlink()
+        started("second", name="boris", at=2).close()
+    else:
+        next(old.glob("namesake-*")).write_text(text)
+    assert state_dir_of("anna") == old
+    assert not capsys.readouterr().err
+
+
+def test_a_name_finds_the_node_of_the_systems_service(home, monkeypatch, tmp_path):
+    monkeypatch.setattr(resolve, "SERVICE_STATES", tmp_path / "service")
+    with started(tmp_path / "service/kitchen/anna") as service:
+        assert state_dir_of("anna") == state_dir_of("kitchen/anna") == service.path
+        assert resolve.own_state_dirs() == [service.path]
+        started(default_path("kitchen", "anna"), at=1).close()  # tried by hand, as root
+        assert state_dir_of("anna") == service.path
+
+
+@pytest.mark.slow
+async def test_a_running_node_is_noted_at_a_later_namesake_until_it_is_renamed(home, monkeypatch):
+    monkeypatch.setattr(namesakes, "_POLL_S", 0.02)
+    here = {"task": "digits-numpy", "mdns": False, "bind": "127.0.0.1", "state_dir": "second"}
+    old = default_path("kitchen", "anna")
+    async with start_node("kitchen", name="anna", step_s=0.05, **here):
+        started(old).close()
+        await until(lambda: state_dir_of("anna") == Path("second").absolute())
+    async with start_node("kitchen", name="boris", step_s=0.05, **here):
+        await until(lambda: state_dir_of("anna") == old)
