@@ -369,6 +369,10 @@ def _disk_services(
         request = path / state_files.FINISH_REQUEST
         request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
         services["finish"] = partial(_serve_finish, node, request)
+    question = path / state_files.RETIRE_REQUEST
+    question.unlink(missing_ok=True)  # whoever made it has stopped waiting
+    retire = partial(_retire, node, is_study=bool(invitation.study))
+    services["retire"] = partial(state_files.serve_questions, question, retire)
     if node.throttle.plan is not None:
         services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
     return services
@@ -378,6 +382,12 @@ async def _serve_finish(node: Node, request: Path) -> None:
     await node.has_sealer.wait()
     assert node.sealer is not None
     await state_files.serve_requests(request, node.sealer.finish)
+
+
+async def _retire(node: Node, word: str, *, is_study: bool) -> Mapping[str, object]:
+    from p2pfl.build import retiring
+
+    return await retiring.retire(node, word, is_study=is_study)
 
 
 def _open_transport(

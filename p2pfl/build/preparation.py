@@ -23,7 +23,6 @@ from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Access, Invitation
-from p2pfl.lan.credentials.keys import parse_node
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.discovery.announcement import Announcement, keyed_name
 from p2pfl.lan.storage import state_files
@@ -122,7 +121,11 @@ def prepare(
             invitation.check_approved(config.study)
         config = invitation.apply_to(config)
         ours = invitation.access(ours)
-    denied = tuple(parse_node(text) for text in config.deny)
+    denied: tuple[str, ...] = ()
+    if config.deny:
+        from p2pfl.build.retiring import denied_ids
+
+        denied = denied_ids(config.deny, _likely_state_path(config))
     check_options(config)
     _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed

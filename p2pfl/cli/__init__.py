@@ -33,6 +33,7 @@ _COMMANDS = {
     "demo": ("p2pfl.cli.scenario", "See six nodes find each other, train, fail and recover."),
     "node": ("p2pfl.cli.node", "Run one node on this device until stopped."),
     "finish": ("p2pfl.cli.finish", "End the run now, with one model at every site."),
+    "retire": ("p2pfl.cli.retire", "Stop waiting for a device that has gone for good."),
     "study": ("p2pfl.cli.study", "Write a study: one file that every site approves."),
     "invite": ("p2pfl.cli.trust", "Make an invitation to a study, or to a node's swarm."),
     "join": ("p2pfl.cli.join", "Read a study, approve it, and take part with your data."),

@@ -293,6 +293,8 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         if member.get("link"):
             yield f"link       to {member.get('name') or member['node'][:8]}: {member['link']}"
     yield from (f"absence    {one['text']}" for one in status.get("kept_classes", ()))
+    for node, name in status.get("retired", {}).items():
+        yield f"retired    {name} ({node[:8]})"
     yield from (f"warning    {sentence}" for sentence in status.get("warnings", ()))
     yield from (f"throttled  {sentence}" for sentence in status.get("throttled", ()))
     if status.get("energy_j") is not None:

@@ -17,7 +17,7 @@ from p2pfl.cli.output import echo, table_lines
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.support import shell
 from p2pfl.support.text import one_line
-from p2pfl.support.units import count_text, size_text
+from p2pfl.support.units import count_text, list_text, size_text
 
 if TYPE_CHECKING:
     from p2pfl.core.results.listing import Listed, Listing
@@ -107,6 +107,8 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     del provenance["clock_at"], provenance["score_history"]
     del provenance["members"], provenance["training_time"]
     del provenance["teacher"], provenance["kept_classes"]
+    del provenance["retirements"], provenance["excluded"]
+    provenance["retired"] = model.provenance.retired
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
         "id": model.id,
@@ -191,6 +193,8 @@ def describe_model(found: CheckpointFile) -> str:
         parts.append(score)
     if provenance.contributors:
         parts.append(f"trained by {_trained_by(provenance)}")
+    if provenance.retired:
+        parts.append(one_line(f"retired: {list_text(provenance.retired, 5)}"))
     return ", ".join(parts)
 
 

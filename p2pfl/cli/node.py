@@ -66,7 +66,7 @@ _OPTIONS = (
     ("--cert", "FILE", ""),
     ("--swarm-cert", "FILE", ""),
     ("--change-protection", "", ""),
-    ("--deny", "NODE-ID", ""),
+    ("--deny", "NODE", ""),
     ("--deny-list", "FILE", ""),
     ("--page/--no-page", "", ""),
     ("--tensorboard", "DIR", ""),

@@ -193,7 +193,9 @@ class DeviceConfig(NodeConfig):
         description="allow this start to drop or replace the key, certificate, epsilon or roster "
         "that the state directory had; give it once",
     )
-    deny: tuple[str, ...] = Field((), description="node ids that this node refuses")
+    deny: tuple[str, ...] = Field(
+        (), description="nodes that this node refuses: an id, or a known member's name or short id"
+    )
     deny_list: str | None = Field(
         None,
         min_length=1,

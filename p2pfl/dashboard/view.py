@@ -276,7 +276,10 @@ def view(
         **{key: status.get(key) for key in ("label", "classes", "privacy", "weighting")},
         "progress": progress_of(status),
         "warnings": list(status.get("warnings") or ()),
-        "absences": [one["text"] for one in status.get("kept_classes") or ()],
+        "absences": [
+            *(one["text"] for one in status.get("kept_classes") or ()),
+            *(f"{name} is retired" for name in (status.get("retired") or {}).values()),
+        ],
         "throttled": list(status.get("throttled") or ()),
     }
 

@@ -128,6 +128,8 @@ def result_text(status: Mapping[str, Any]) -> str:
         return ""
     score = f": {result['score']}" if result["score"] else ""
     trainers = list_text(result.get("trained_by") or result["sites"], _SITES_SHOWN)
+    if retired := result.get("retired"):
+        trainers += f" (retired: {list_text(retired, _SITES_SHOWN)})"
     return printable(f"model {result['id']} of {trainers}{score}")
 
 

@@ -110,5 +110,8 @@ class Keeping(Protocol):
     def kept_classes(self) -> list[dict[str, Any]]:
         """Say whose classes are kept, and since when."""
 
+    def retired(self) -> dict[str, str]:
+        """Return the names by id of the members that an operator has retired."""
+
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score that members may read, by kind."""

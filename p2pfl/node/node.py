@@ -492,7 +492,9 @@ class Node:
         )
         self.trainer = gossip.trainer
         if self.keeper is not None:
-            self.rpc.riders.append(self.keeper.follow_absences(self._spawn))
+            absences = self.keeper.follow_absences(self._spawn)
+            self.rpc.riders.append(absences)
+            gossip.capabilities |= absences.capabilities
         if not self.learner.has_data:  # it may be the host through which the members of a run meet
             self.incompatible.may_host = True
             relay = features.OnDemand(

@@ -161,6 +161,7 @@ def describe(node: Components) -> dict[str, Any]:
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
         "may_have_forgotten": at_risk,
         "kept_classes": node.keeper.kept_classes() if node.keeper else [],
+        "retired": node.keeper.retired() if node.keeper else {},
         "rows": node.learner.samples if node.config.tells_samples else None,
         "refused_reload": refusal or None,
         "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],

@@ -69,6 +69,7 @@ class Missing:
         why: a `seal.Why`.
         has_trained: its steps are in the model.
         is_former: it is no longer one of the run's sites, so its signature is not needed.
+        is_retired: an operator has said that it has gone for good.
     """
 
     id: str
@@ -76,6 +77,7 @@ class Missing:
     why: str
     has_trained: bool = True
     is_former: bool = False
+    is_retired: bool = False
 
 
 def read_sites(seal: Seal) -> tuple[list[Site], list[Missing]]:
@@ -101,6 +103,7 @@ def read_sites(seal: Seal) -> tuple[list[Site], list[Missing]]:
             one.why.value,
             has_trained=one.node in trainers,
             is_former=one.why is not Why.UNABLE and one.node not in seal.sites,
+            is_retired=one.name in seal.retired,
         )
         for one in candidate.unsigned
         if one.node not in signed

@@ -231,6 +231,8 @@ def _origin(report: Report) -> str:
         text += f", from {total}{more}. The records stayed where they were."
     if former := [site.name for site in report.missing if site.is_former and site.has_trained]:
         text += f" No longer among the sites: {names(former)}."
+    if retired := [site.name for site in report.missing if site.is_retired]:
+        text += f" Retired by an operator: {names(retired)}."
     if idle := [site.name for site in report.sites if not site.has_trained]:
         text += f" It was signed, but not trained, by {names(idle)}."
     if report.descent.start:

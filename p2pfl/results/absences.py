@@ -16,6 +16,7 @@ import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
@@ -35,6 +36,7 @@ from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
+    from p2pfl.results.retiring import Retiring
     from p2pfl.results.shared_model import SharedModel
 
 log = logging.getLogger(__name__)
@@ -44,7 +46,7 @@ ABSENT_SHARE = 0.75
 _OUTNUMBERED = 2
 """And only if another has kept so many times its share, since classes that shrink alike do not push
 each other down."""
-_CLASSES, _AWAY = "classes", "away"
+_CLASSES, _AWAY, RETIRED_EXTENSION = "classes", "away", "retired"
 _CLASSES_MAX = 1024
 _STATED_BYTES_MAX = 1 + 2 * _CLASSES_MAX
 _TOLD_MAX = 4
@@ -77,6 +79,8 @@ class Absences:
         self._node, self._shared, self._record = node, shared, shared.record
         self._tells = node.config.tells_of_absences and node.config.tells_samples
         self._may_teach = node.keeps_models and node.config.may_keep_classes
+        may_retire = not node.config.study and node.config.fault_model != "byzantine"
+        self.capabilities: int = Capability.RETIREMENTS.value if may_retire else 0
         self._sent: dict[str, tuple[object, float, list[str]]] = {}
         self._spawn = spawn
         self._asked_for = -math.inf
@@ -85,12 +89,20 @@ class Absences:
         self._protected: set[str] = set()
         self._logged: set[str] = set()
 
+    @cached_property
+    def retiring(self) -> Retiring:
+        """What retires members; it is loaded with the first retirement."""
+        from p2pfl.results.retiring import Retiring
+
+        return Retiring(self._node, self._shared)
+
     def extensions_for(self, peer: str) -> Mapping[str, bytes]:
         """Tell what has changed, and repeat it now and then in case that was lost."""
         node, record, now = self._node, self._record, self._node.clock()
+        found = self.retiring.extensions_for(peer) if record.retirements else {}
         if not (self._tells and self._levels and node.peers.supports(peer, Capability.ABSENCES)):
-            return {}
-        data, found = bytes([node.throttle.is_paused]) + self._levels, {}
+            return found
+        data = bytes([node.throttle.is_paused]) + self._levels
         news = data, node.peers.incarnation_of(peer), peer in record.here
         sent, due, untold = self._sent.get(peer, (None, -math.inf, []))
         if news != sent or now >= due:
@@ -111,6 +123,8 @@ class Absences:
     def on_packet(self, packet: Packet) -> None:
         """Enter what a member states of itself, and of those who are away."""
         record, extensions = self._record, packet.extensions
+        if (record.retirements or RETIRED_EXTENSION in extensions) and self.capabilities:
+            self.retiring.on_packet(packet)
         if 0 < len(data := extensions.get(_CLASSES, b"")) <= _STATED_BYTES_MAX:
             sender = record.member(packet.sender)
             sender.stated, sender.paused_in = data, packet.incarnation if data[0] else None
@@ -135,8 +149,10 @@ class Absences:
         if own.size <= _CLASSES_MAX:
             self._levels = np.frexp(np.append(own, absent))[1].astype(np.uint8).tobytes()
         telling = (one for one in record.present if any(record.known[one].stated[1 + own.size :]))
-        older = (one for one in telling if self._is_of_0_14(one))
-        absent = np.maximum(absent, self._rows(older, own.size)[:, 1].max(axis=0, initial=0))
+        if older := [one for one in telling if self._is_of_0_14(one)]:
+            told = self._rows(older, own.size)[:, 1].max(axis=0)
+            told[self._rows(record.excluded, own.size)[:, 0].any(axis=0)] = 0  # they keep those
+            absent = np.maximum(absent, told)
         classes = absent > ABSENT_SHARE * (absent + present)
         remaining = present / np.maximum(absent + present, 1)
         classes &= _OUTNUMBERED * remaining <= remaining.max()
@@ -164,7 +180,7 @@ class Absences:
 
     def _rows(self, members: Iterable[str], classes: int) -> NDArray[np.float64]:
         """Return both lists of these members as (n, 2, classes) rows; 0 where none are stated."""
-        stated, none = (self._record.known[one].stated[1:] for one in members), bytes(2 * classes)
+        stated, none = (self._record.member(one).stated[1:] for one in members), bytes(2 * classes)
         levels = b"".join(one if len(one) == len(none) else none for one in stated)
         rows = np.floor(0.75 * 2.0 ** np.frombuffer(levels, np.uint8).astype(float))
         return rows.reshape(-1, 2, classes)
@@ -207,6 +223,19 @@ class Absences:
     def kept_classes(self) -> list[dict[str, Any]]:
         """Say whose classes are kept, and since when."""
         return [self._described(one) for one in self._surely_away(self._kept)]
+
+    def only_of(self, member: str) -> list[int | str] | None:
+        """Name or number the classes of which a member had nearly all rows; None if unknown."""
+        record, own = self._record, self._node.learner.class_rows
+        size = len(record.member(member).stated) // 2
+        if not size or (own is not None and own.size != size):
+            return None
+        others = self._rows((record.present | record.away) - {member}, size)[:, 0].sum(axis=0)
+        its = self._rows([member], size)[0, 0]
+        whole = its + others + (0 if own is None else own)
+        names = self._node.layout.facts.get("classes", "").split(", ")
+        found = map(int, np.flatnonzero(its > ABSENT_SHARE * whole))
+        return [names[one] if len(names) == size else one for one in found]  # or a name has a comma
 
     def at_risk(self, model: Provenance) -> list[str]:
         """Name those without whom this model has trained on, unless all their classes are kept."""

@@ -305,7 +305,7 @@ class Keeper:
 
     async def before_update(self) -> None:
         """Look at the model before the node adds an update of its own."""
-        if await self.shared.before_update() and (absences := self._absences_in_gossip()):
+        if await self.shared.before_update() and (absences := self.absences_in_gossip()):
             await absences.before_update()
 
     def follow_absences(self, spawn: Spawn) -> Absences:
@@ -315,17 +315,22 @@ class Keeper:
 
     def at_risk(self, model: Provenance) -> list[str]:
         """Return the names of the absent members whose data this model may have forgotten."""
-        return absences.at_risk(model) if (absences := self._absences_in_gossip()) else []
+        return absences.at_risk(model) if (absences := self.absences_in_gossip()) else []
 
     def kept_classes(self) -> list[dict[str, Any]]:
         """Say whose classes are kept, and since when."""
-        return absences.kept_classes() if (absences := self._absences_in_gossip()) else []
+        return absences.kept_classes() if (absences := self.absences_in_gossip()) else []
 
     def teacher_for(self, request: bytes) -> Checkpoint | None:
         """Return the teacher that a peer asks for, if this node may give it."""
-        return absences.teacher_for(request) if (absences := self._absences_in_gossip()) else None
+        return absences.teacher_for(request) if (absences := self.absences_in_gossip()) else None
 
-    def _absences_in_gossip(self) -> Absences | None:
+    def retired(self) -> dict[str, str]:
+        """Return the names by id of the members that an operator has retired."""
+        return self.shared.record.retired()
+
+    def absences_in_gossip(self) -> Absences | None:
+        """Return what follows absent members; None in a run by epochs or a lockstep."""
         return None if self.shared.has_common_end else self._absences
 
     async def before_checkpoint(self) -> Provenance:
@@ -335,7 +340,7 @@ class Keeper:
         latest = self.latest()
         if not latest.is_shared:
             await self.shared.write()
-        return await self.shared.with_absences(latest) if self._absences_in_gossip() else latest
+        return await self.shared.with_absences(latest) if self.absences_in_gossip() else latest
 
     async def flush(self) -> None:
         """Write all that waits in memory."""

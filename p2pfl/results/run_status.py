@@ -50,6 +50,7 @@ def describe_result(seal: Seal) -> dict[str, Any]:
         "name": name_of_run(seal.candidate.run),
         "sites": sorted(site.name for site in seal.candidate.sites),
         "trained_by": sorted(set(seal.trainers.values())),
+        "retired": seal.retired,
         "score": score_text(seal),
         "is_final": seal.is_final,
         "is_partial": seal.is_partial,

@@ -21,7 +21,7 @@ from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
 from p2pfl.core.replication.documents import DocumentStore
 from p2pfl.core.replication.reader import Reader
 from p2pfl.core.results.provenance import SHARED, decode_seal
-from p2pfl.core.results.seal import SITES_MAX, Candidate, Fact, Seal, pack
+from p2pfl.core.results.seal import RETIRED, SITES_MAX, Candidate, Fact, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
 from p2pfl.node.result import Result
@@ -68,7 +68,7 @@ class Sealer:
         finished: returns why the node has nothing more to learn; empty if it has.
         has_outgrown_seal: returns whether its sealed model is from before most of the learning.
         to_seal: see `Keeper.to_seal`.
-        record: knows who is excluded, and is told the number of the run.
+        record: knows who is excluded or retired, and is told the number of the run.
         credit: knows who has trained the node's weights.
         differs: returns whether a member's model has other settings, and so cannot mix.
         callers: returns the ids of the nodes that have called with another model.
@@ -118,6 +118,7 @@ class Sealer:
     _published: Statement | None = None
     _evaluated: tuple[bytes, Evaluation] | None = None
     _misleading: Proposal | None = None
+    _asked_without: set[str] = field(default_factory=set)
     _write_due: float = -math.inf
     _started_at: float = field(init=False)
 
@@ -320,9 +321,18 @@ class Sealer:
             self._statements.read(documents), self._ends.read(documents), self._situation()
         )
         self._follow_run()
+        if self.record.retirements:
+            self._seal_without_retired()
         self.is_alone_since_start &= len(sealing.roster.sites) <= 1
         if self.hosting is not None:
             self.hosting.tick(self.clock())
+
+    def _seal_without_retired(self) -> None:
+        """Ask once for a seal if the result has a retired site; a resting swarm would make none."""
+        sealing, result = self.sealing, self.sealing.ledger.result
+        retired = self.record.retired().keys() & (result.candidate.roster if result else ())
+        if retired <= self._asked_without or (not sealing.members and sealing.ask_for_seal()):
+            self._asked_without = retired
 
     def _follow_run(self) -> None:
         run = self.sealing.ledger.own.run
@@ -484,6 +494,8 @@ class Sealer:
             return
         candidate, own = proposal.candidate, self.sealing.ledger.own
         facts = self._proposer.facts_for(candidate)
+        if retired := self.record.retired().keys() & {one.node for one in candidate.unsigned}:
+            facts += (candidate.marks(RETIRED, retired),)
         self._answers.weighting = self.weighting()  # here, since `answer` runs in another thread
         if candidate.layout != own.layout and own.result is not None:
             self.sealing.on_answer(

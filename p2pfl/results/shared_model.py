@@ -93,7 +93,7 @@ class SharedModel:
         state, clock = node.state, node.clock
         self._node = node
         self._store = store
-        self._results = results
+        self._results, self.today = results, results.today
         self._writer = writer
         self._state = state
         self._learner = node.learner
@@ -223,6 +223,8 @@ class SharedModel:
             data_mark=self._data_mark(),
             own_score=self.scores[LATEST] if has_mean else None,
             is_of_gossip_loop=self._learner.is_loop and not self.has_common_end,
+            retirements=tuple(self.record.retirements.values()),
+            excluded=self.record.excluded,
         )
 
     def _has_mean(self) -> bool:

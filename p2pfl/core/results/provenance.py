@@ -13,10 +13,12 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Annotated, NamedTuple
 
 from p2pfl.core.generations import NEGLIGIBLE_AGE, generation_of, is_behind, steps_of
-from p2pfl.core.results.seal import Seal, pack, unpack_seal
+from p2pfl.core.results.seal import Name, Seal, pack, unpack_seal
+from p2pfl.core.wire.fields import flag
+from p2pfl.core.wire.messages import Age, NodeId
 from p2pfl.errors import WireError
 from p2pfl.support.units import list_text
 from p2pfl.support.wall_clock import elapsed_s
@@ -155,6 +157,16 @@ class KnownMember:
 
 
 @dataclass(frozen=True, slots=True)
+class Retirement:
+    """An operator has said that a member has gone for good; see `results/retiring.py`."""
+
+    node: NodeId
+    name: Name
+    version: Age
+    has_returned: Annotated[bool, flag] = False
+
+
+@dataclass(frozen=True, slots=True)
 class Provenance:
     """When a model was taken, who trained it, and how good it is.
 
@@ -180,6 +192,7 @@ class Provenance:
         training_time: in a checkpoint of gossip, what `TrainingTime.saved` has returned.
         members: in such a checkpoint, the record of `results/rules/members.py`.
         teacher, kept_classes: there too, the id of a kept model, and the classes that it teaches.
+        retirements, excluded: those that the record had, and the ids for which it did not wait.
     """
 
     at: float
@@ -204,6 +217,15 @@ class Provenance:
     members: tuple[KnownMember, ...] = ()
     teacher: str = ""
     kept_classes: tuple[int, ...] = ()
+    retirements: tuple[Retirement, ...] = ()
+    excluded: tuple[str, ...] = ()
+
+    @property
+    def retired(self) -> list[str]:
+        """The sorted names of the members that had been retired when it was taken."""
+        if self.sealed is not None and (seal := self.sealed.seal) is not None:
+            return seal.retired
+        return sorted(one.name for one in self.retirements if not one.has_returned)
 
     @property
     def present(self) -> str:
@@ -309,6 +331,9 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
         return False  # its user has restored another model
     if sealed.sealed is not None and sealed.sealed.is_agreed:
         return True
+    seal = sealed.sealed.seal if sealed.sealed and latest.excluded else None
+    if seal and latest.at > sealed.at and seal.candidate.roster.keys() & latest.excluded:
+        return False  # those who are left may be too few to make another
     if sealed.age < latest.new_data_age or (latest.has_drifted and _lacks_new_data(sealed, latest)):
         return False
     shared = latest if latest.is_churning else shared

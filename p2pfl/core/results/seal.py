@@ -52,6 +52,8 @@ TRAINED = "trained"
 """The fact that says who trained the model in its run: a 1 or a 0 for each of `Candidate.named`."""
 FORMER = "former"
 """The fact that marks, in the same way, those who have trained but are no sites of the run."""
+RETIRED = "retired"
+"""The fact that marks those whom an operator has retired, which no study can."""
 UNCONFIRMED = "unconfirmed"
 """The fact that too few sites were present at an end to rule out that the others made another."""
 SINCE = "since"
@@ -77,9 +79,9 @@ COUNTED = "counted"
 """The mean staleness and weight of its updates, with a space between them."""
 MISSED = "missed"
 """The fact that names the members without whom much of such a run went on."""
-RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER)
-"""The facts that describe the run, and not a site's settings. With the nine settings of a private
-site in a study they reach `ENTRIES_MAX`, above which a receipt is refused."""
+RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER, RETIRED)
+"""The facts that describe the run, and not a site's settings. With the settings of a private site
+they reach `ENTRIES_MAX`, above which a receipt is refused."""
 
 Digest: TypeAlias = Annotated[bytes, raw(32)]
 Name: TypeAlias = Annotated[str, label(64)]
@@ -285,6 +287,11 @@ class Seal:
         others = {one.node for one in candidate.unsigned if one.why is Why.UNABLE}
         others |= (self._marked(FORMER) or {}).keys()
         return {node: name for node, name in candidate.named.items() if node not in others}
+
+    @property
+    def retired(self) -> list[str]:
+        """The sorted names of those that it marks as `RETIRED`."""
+        return sorted((self._marked(RETIRED) or {}).values())
 
     @cached_property
     def gap(self) -> str:

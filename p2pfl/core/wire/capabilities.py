@@ -57,6 +57,8 @@ class Capability(IntFlag):
     """Reads the extension `directory` of a probe."""
     AWAY = 1 << 22
     """Reads the extensions `away` and `teacher`."""
+    RETIREMENTS = 1 << 24
+    """Reads the extension `retired`; announced in gossip, but not in a study or robust mode."""
     MEAN = 1 << 12
     """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 
@@ -69,6 +71,7 @@ _OF_SOME = (
     | Capability.MASS_BY_ROWS
     | Capability.MEAN
     | Capability.NO_DATA
+    | Capability.RETIREMENTS
     | Capability.ROBUST
     | Capability.SEALS
     | Capability.PLANS

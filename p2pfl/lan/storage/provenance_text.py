@@ -71,6 +71,8 @@ def for_export(provenance: Provenance) -> dict[str, str]:
     }
     if provenance.sealed is not None and provenance.sealed.shortfall:
         about["partial"] = provenance.sealed.shortfall
+    if provenance.retired:
+        about["retired"] = json.dumps(provenance.retired)
     if (score := public(provenance).score) is not None:
         figures = ("accuracy", "loss", "samples", "is_exact")
         values = {name: getattr(score, name) for name in figures}

@@ -90,7 +90,9 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
             keep_copy(state_dir, latest, latest.saved, HISTORY)
             own = latest.saved
             saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
-            saved = replace(saved, provenance=replace(provenance, members=own.provenance.members))
+            members, retirements = own.provenance.members, own.provenance.retirements
+            provenance = replace(provenance, members=members, retirements=retirements)
+            saved = replace(saved, provenance=provenance)
     with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:
         chosen.write_as(file, saved, {})
     return kept_id

@@ -9,9 +9,10 @@ import asyncio
 import json
 import logging
 import os
+import secrets
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -31,7 +32,9 @@ TASK = "task.json"
 PLAN = "data-plan.json"
 REQUEST = "export-request"
 FINISH_REQUEST = "finish-request"
+RETIRE_REQUEST = "retire-request"
 FORMAT = 1
+_ANSWER = ".answer"
 _POLL_S, _SILENT_S = 0.5, 5.0
 _UNSAVED_SHARE = 0.001
 """Of a plan; a crash forgets this much, and the last half second."""
@@ -157,6 +160,54 @@ async def serve_requests(request: Path, prepare: Callable[[], Coroutine[Any, Any
                     await asyncio.wait([work], timeout=_POLL_S)
             with suppress(OSError):
                 await asyncio.to_thread(request.unlink)
+
+
+async def serve_questions(
+    request: Path, answer: Callable[[str], Awaitable[Mapping[str, object]]]
+) -> None:
+    """Answer each `ask_question`; a `ConfigError` is passed on to the one who asks."""
+
+    async def reply() -> None:
+        try:
+            token, question = map(str, json.loads(read_bounded(request)))
+        except (OSError, ValueError, TypeError, RecursionError):
+            return
+        found: dict[str, object] = {"token": token}
+        try:
+            found["answer"] = await answer(question)
+        except ConfigError as error:
+            found["refusal"] = str(error)
+        with suppress(OSError), atomic_write(request.with_suffix(_ANSWER), private=True) as file:
+            file.write(json.dumps(found).encode())
+
+    await serve_requests(request, reply)
+
+
+def ask_question(request: Path, question: str) -> dict[str, Any] | None:
+    """Ask the node that runs in a directory, and return its answer; None if it takes no question.
+
+    Raises:
+        ConfigError: the node refuses.
+        StateError: its answer is lost, or is to another question.
+        OSError: the request cannot be written.
+    """
+    token, reply = secrets.token_hex(8), request.with_suffix(_ANSWER)
+    with atomic_write(request, private=True) as file:
+        file.write(json.dumps([token, question]).encode())
+    if not ask_node(request):
+        return None
+    found = {}
+    with suppress(OSError, ValueError):
+        found = json.loads(read_bounded(reply))
+    if found.get("token") != token:
+        raise StateError(
+            f"the answer of the node in {request.parent} is lost, as when its disk is full or two "
+            "commands ask at once; repeat the command"
+        )
+    reply.unlink(missing_ok=True)
+    if "refusal" in found:
+        raise ConfigError(found["refusal"])
+    return dict(found["answer"])
 
 
 def request_export(directory: Path) -> None:

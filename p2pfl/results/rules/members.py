@@ -3,7 +3,8 @@
     training   it is here, and its count of steps grows at its usual pace
     away       the failure detector misses it, it says that it is paused, or it has taken no step
                that counts for `STALLED_S`; in a shorter break it is neither training nor away
-    given up   it is excluded, has been away for `GIVEN_UP_S`, or another node has taken its name
+    given up   it has been away for `GIVEN_UP_S`, another node has taken its name, or it is
+               *excluded*: denied, revoked, or retired by an operator (`../retiring.py`)
 
 One that trains again is a member again. Silence alone says nothing, in a large swarm or on a slow
 line. The record is saved with each checkpoint, and peers tell each other who is away.
@@ -22,7 +23,7 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from p2pfl.core.membership.peer_table import Peer, PeerTable
-from p2pfl.core.results.provenance import DAY_S, KnownMember, Provenance
+from p2pfl.core.results.provenance import DAY_S, KnownMember, Provenance, Retirement
 
 GIVEN_UP_S = 7 * DAY_S
 """A day would not outlast a weekend."""
@@ -89,25 +90,29 @@ class MemberRecord:
     """Follows a node's peers, and that node itself; all sets hold ids, as of `observe`.
 
     Args:
-        is_excluded: returns whether nobody is to wait for a node, as when it is denied or revoked.
+        is_banned: returns whether a node is denied or revoked.
         limit: how many are remembered after the failure detector has forgotten them.
 
     Attributes:
         here: those that the failure detector does not miss.
         present, away: the peers that have trained in this run, and are not given up.
+        excluded: the members for which `is_excluded` holds.
+        retirements: the latest of each member that was ever retired, by id.
         changes: the latest joins and departures, oldest first.
         has_grown: a member has just joined.
     """
 
     def __init__(
-        self, me: str, peers: PeerTable, is_excluded: Callable[[str], bool], limit: int, now: float
+        self, me: str, peers: PeerTable, is_banned: Callable[[str], bool], limit: int, now: float
     ) -> None:
-        self.me, self.is_excluded = me, is_excluded
+        self.me, self._is_banned = me, is_banned
         self.known = {me: Member("", now)}
         self.here = {me}
         self.training: set[str] = set()
         self.present: set[str] = set()
         self.away: set[str] = set()
+        self.excluded: tuple[str, ...] = ()
+        self.retirements: dict[str, Retirement] = {}
         self.changes: deque[Change] = deque(maxlen=_CHANGES_KEPT)
         self.has_grown = False
         self.run = 1
@@ -120,6 +125,15 @@ class MemberRecord:
     def member(self, node: str) -> Member:
         """Return the entry of a node, which may be a new one."""
         return self.known.get(node) or self.known.setdefault(node, Member("", self._began_at))
+
+    def retired(self) -> dict[str, str]:
+        """Return the names by id of the retired; one that seems to be here is still waited for."""
+        standing = (one for one in self.retirements.values() if not one.has_returned)
+        return {one.node: one.name for one in standing if one.node not in self.here}
+
+    def is_excluded(self, node: str) -> bool:
+        """Return whether nobody is to wait for a node, since it is denied, revoked or retired."""
+        return self._is_banned(node) or (node in self.retirements and node in self.retired())
 
     def observe(
         self, peers: Sequence[Peer], now: float, today: float, idle: Container[str] = ()
@@ -173,11 +187,17 @@ class MemberRecord:
         known = self.known
         gone = sorted(known.keys() - self._is_live, key=lambda node: (known[node].trained_at, node))
         for place, node in enumerate(reversed(gone)):
-            if known[node].joined_at is None or place >= self._limit:
+            if not self._is_kept(node) or place >= self._limit:
                 del known[node]
+
+    def _is_kept(self, node: str) -> bool:
+        """A denied node stays known in later runs, since `--deny` may give its name."""
+        return self.known[node].joined_at is not None or self._is_banned(node)
 
     def _call_roll(self, now: float) -> None:
         self.present, self.away = set(), set()
+        gone = self.known.keys() - self.here
+        self.excluded = tuple(sorted(filter(self.is_excluded, gone)))
         joins = [
             (one.joined_at, one.name) for one in self.known.values() if one.joined_at is not None
         ]
@@ -193,7 +213,7 @@ class MemberRecord:
                 self.present.add(node)
             elif is_replaced or now - one.trained_at > GIVEN_UP_S:
                 one.is_given_up = True
-            elif not self.is_excluded(node):
+            elif node not in self.excluded:
                 self.away.add(node)
 
     def silent(self) -> list[str]:
@@ -233,20 +253,21 @@ class MemberRecord:
             KnownMember(
                 node=node,
                 name=one.name,
-                away_s=now - one.trained_at,
+                away_s=min(now - one.trained_at, 2 * GIVEN_UP_S),
                 layout=layout,
                 stated=one.stated.hex(),
                 date=one.date,
                 was_present=node in self.present,
-                is_given_up=one.is_given_up,
+                is_given_up=one.is_given_up or one.joined_at is None,
             )
             for node, one in self.known.items()
-            if one.joined_at is not None and node != self.me
+            if self._is_kept(node) and node != self.me
         )
 
     def restore(self, saved: Provenance, layout: str, now: float) -> None:
         """Continue from a checkpoint; the time for which the node was off does not count."""
-        self.run = saved.run
+        self.run, self.excluded = saved.run, saved.excluded
+        self.retirements = {one.node: one for one in saved.retirements}
         if saved.members:  # so it is no newcomer, and takes nobody's name
             self.known[self.me].joined_at = -math.inf
         for kept in saved.members:

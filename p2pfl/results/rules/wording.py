@@ -23,6 +23,8 @@ def model_of(seal: Seal) -> str:
     if is_own_copy(seal):
         return f"only the copy {seal.model_id} of {list_text(sorted(seal.signers.values()))}"
     names = list_text(sorted(set(seal.trainers.values())))
+    if seal.retired:
+        names += f" (retired: {list_text(seal.retired)})"
     return f"model {seal.model_id} of {names}" if names else f"the untrained model {seal.model_id}"
 
 
