@@ -31,7 +31,7 @@ from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
-from p2pfl.lan.discovery import advertising, host_names
+from p2pfl.lan.discovery import advertising
 from p2pfl.lan.interfaces import loopback_host, present
 from p2pfl.lan.storage import namesakes, state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
@@ -341,6 +341,8 @@ def _network_services(node: Node, config: DeviceConfig, network: _Network) -> di
     if config.advertise is not None:
         services["advertised"] = partial(advertising.follow_name, config.advertise, transport)
     if network.credentials is not None:
+        from p2pfl.lan.discovery import host_names
+
         services["certificate"] = partial(_renew_certificate, network.credentials)
         services["names"] = partial(
             host_names.share_names, node, config.advertise, has_proxy=transport.proxy is not None
@@ -355,6 +357,10 @@ def _disk_services(
     own_and = partial(advertising.seed_addresses, transport.listening, config)
 
     def seeds() -> Sequence[str]:
+        if not transport.authenticates:  # only a swarm with a key passes names on
+            return own_and(node.peering.seeds())
+        from p2pfl.lan.discovery import host_names
+
         return own_and([*host_names.live_names(node), *node.peering.seeds()])
 
     serve = state_files.serve_requests

@@ -31,6 +31,7 @@ from p2pfl.core.wire.messages import Count, NodeId, Packet
 from p2pfl.errors import WireError
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
+from p2pfl.results.rules.members import RETIRED_EXTENSION
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line
 
@@ -46,7 +47,7 @@ ABSENT_SHARE = 0.75
 _OUTNUMBERED = 2
 """And only if another has kept so many times its share, since classes that shrink alike do not push
 each other down."""
-_CLASSES, _AWAY, RETIRED_EXTENSION = "classes", "away", "retired"
+_CLASSES, _AWAY = "classes", "away"
 _CLASSES_MAX = 1024
 _STATED_BYTES_MAX = 1 + 2 * _CLASSES_MAX
 _TOLD_MAX = 4
@@ -180,7 +181,7 @@ class Absences:
 
     def _rows(self, members: Iterable[str], classes: int) -> NDArray[np.float64]:
         """Return both lists of these members as (n, 2, classes) rows; 0 where none are stated."""
-        stated, none = (self._record.member(one).stated[1:] for one in members), bytes(2 * classes)
+        stated, none = (self._record.known[one].stated[1:] for one in members), bytes(2 * classes)
         levels = b"".join(one if len(one) == len(none) else none for one in stated)
         rows = np.floor(0.75 * 2.0 ** np.frombuffer(levels, np.uint8).astype(float))
         return rows.reshape(-1, 2, classes)

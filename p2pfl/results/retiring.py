@@ -25,7 +25,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import AGE_MAX, Packet
 from p2pfl.errors import ConfigError, WireError
-from p2pfl.results.absences import RETIRED_EXTENSION
+from p2pfl.results.rules.members import RETIRED_EXTENSION
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line, printable
 

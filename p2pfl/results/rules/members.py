@@ -30,6 +30,8 @@ GIVEN_UP_S = 7 * DAY_S
 STALLED_S = 30.0
 PATIENCE = 3
 """What a member has done once, to pause or to stay away, may next take so many times as long."""
+RETIRED_EXTENSION = "retired"
+"""Carries a record's retirements in packets."""
 _FINDING_S = 3.0
 """After a restart, a node has so long to find those who were here, before they count as away."""
 _PAUSE_MIN_S = 0.3
