@@ -42,9 +42,8 @@ class Site:
                     self.step()
                     swarm.step()
                 with swarm.together():
-                    assert type(self.model.running_mean) is torch.Tensor
                     self.met.append(copy.deepcopy(self.model).eval()(self.x).mean().item())
-        assert type(self.model.running_mean) is torch.Tensor
+        assert not self.model._forward_hooks
         self.warnings = swarm.status()["warnings"]
         return self
 
@@ -67,7 +66,7 @@ def test_members_train_the_model_that_is_saved_and_no_gradient_is_clipped():
 def test_iid_data_leave_the_layers_untouched_and_get_no_warning():
     class Drawing(Site):
         def step(self):
-            assert type(self.model.running_mean) is torch.Tensor
+            assert not self.model._forward_hooks
             assert "forward" not in vars(self.model)
             self.x = 8 + torch.randn(32, 1)
             super().step()

@@ -12,13 +12,16 @@ class BatchNorms(Protocol):
 
     channels: list[int]
     is_bypassed: bool
-    """In the latest statistics, a layer has trained without the correction that was set."""
+    """`take_statistics` has found that a layer trains without the correction that was set."""
 
     def apply(self) -> None:
         """Measure their batches until `take_statistics`, and correct them after `correct_by`."""
 
+    def suspend(self) -> None:
+        """Undo `apply` for a while, and keep the measurements and the correction."""
+
     def remove(self) -> None:
-        """Undo `apply`, but keep the measurements and the correction."""
+        """As `suspend`, and leave nothing on the layers."""
 
     def take_statistics(self) -> Vector:
         """Return their inputs' means and deviations since the last call, (2, all channels)."""

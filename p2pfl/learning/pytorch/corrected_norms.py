@@ -8,26 +8,36 @@ They enter only the forward pass in training mode, and never a parameter. The ru
 follow the corrected batches. So in eval mode, and in any copy or file, the plain layer computes
 what was trained.
 
-The layer keeps its type and its methods. Its `running_mean` becomes a tensor subclass, whose
-`__torch_function__` gets the calls of `functional.batch_norm`. A forward hook would not do: a
-compiled model misses a new one, and a subclass may have applied its activation by then.
+The layer keeps its type, its attributes and its tensors, and only gets two forward hooks. Between
+them, a function mode takes its call of `functional.batch_norm`, since a subclass may apply an
+activation before it returns. A compiled checkpoint refuses a mode. So in compiled code the second
+hook computes the layer's output anew, which it can do only for torch's own `forward`.
 """
 
 from __future__ import annotations
 
-import copy
-from collections.abc import Sequence
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from inspect import getfullargspec
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
+from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional
 from torch.nn.modules.batchnorm import _BatchNorm
+from torch.overrides import TorchFunctionMode
 
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.pytorch.batch_meter import BatchMeter
 from p2pfl.learning.pytorch.bus import download, upload
+from p2pfl.learning.pytorch.hooks import hook_around, is_hooked
+
+_Statistics = tuple[Tensor, Tensor]
+"""The means and the variances."""
 
 
 class CorrectedNorms:
@@ -36,6 +46,7 @@ class CorrectedNorms:
     def __init__(self, layers: Sequence[_BatchNorm]) -> None:
         self._layers = layers
         self._corrected: list[_CorrectedLayer] = []
+        self._hooks: ExitStack | None = None
         self.meter = BatchMeter(layers)
         self.channels = self.meter.channels
         self.is_bypassed = False
@@ -45,12 +56,27 @@ class CorrectedNorms:
         self.meter.start()
         for one in self._corrected:
             one.apply()
+        if self._corrected and self._hooks is None:
+            self._hooks = ExitStack()
+            for one in self._corrected:
+                self._hooks.enter_context(one.hook())
+            if "torch._dynamo" in sys.modules:  # code that is compiled already misses a new hook
+                torch.compiler.reset()
+
+    def suspend(self) -> None:
+        """See `BatchNorms`; the hooks stay, or compiled code would have to be reset again."""
+        self.meter.stop()
+        for one in self._corrected:
+            one.is_applied = False
+        while _THREAD.modes:  # Ctrl-C skips the second hook
+            _THREAD.leave()
 
     def remove(self) -> None:
         """See `BatchNorms`."""
-        self.meter.stop()
-        for one in self._corrected:
-            one.remove()
+        self.suspend()
+        if self._hooks is not None:
+            self._hooks.close()
+            self._hooks = None
 
     def take_statistics(self) -> Vector:
         """See `BatchNorms`."""
@@ -59,7 +85,8 @@ class CorrectedNorms:
             seen = np.concatenate(download([one.sums for one in self._corrected]), 1)
             for one in self._corrected:
                 one.sums.zero_()
-            self.is_bypassed = bool(sums[2, seen[2] == 0].any())
+            is_missed = any(one.was_transformed for one in self._corrected)
+            self.is_bypassed = is_missed or bool(sums[2, seen[2] == 0].any())
             sums = np.where(seen[2] > 0, seen, sums)
         means, variances, batches = sums
         eps = np.repeat([one.eps for one in self._layers], self.channels)
@@ -83,118 +110,150 @@ class _CorrectedLayer:
     Attributes:
         correction: see `BatchNorms.correct_by`.
         sums: of the means and the variances of its batches, and their number; (3, channels).
-        plain_mean: an ordinary tensor with the memory of the running mean.
+        was_transformed: it has run under `torch.func`, which bars the correction's side effects.
     """
 
     correction: Tensor
 
     def __init__(self, layer: Any) -> None:
         self._layer = layer
-        self._buffer = layer.running_mean
-        self.plain_mean = self._buffer.detach()
-        self.sums = self.plain_mean.new_zeros(3, len(self._buffer), dtype=torch.float32)
+        self.sums = layer.running_mean.new_zeros(3, len(layer.running_mean), dtype=torch.float32)
+        self.is_applied = self.was_transformed = self._has_torchs_forward = False
 
     def apply(self) -> None:
-        buffer = self._layer.running_mean  # moving or casting a model replaces it
-        self.plain_mean = buffer.detach()
-        if type(buffer) is Tensor:
-            self.remove()
+        layer, self.is_applied = self._layer, True
+        self._has_torchs_forward = getattr(layer.forward, "__func__", None) is _BatchNorm.forward
+        if self.sums.device != (device := layer.running_mean.device):
             with torch.inference_mode(False):
-                self.sums = self.sums.to(buffer.device)
-                self.correction = self.correction.to(buffer.device)
-            self._buffer, vars(buffer)["corrected"] = buffer, self
-            self._retype(_RunningMean)
+                self.sums, self.correction = self.sums.to(device), self.correction.to(device)
 
-    def remove(self) -> None:
-        if isinstance(self._buffer, _RunningMean):
-            self._retype(Tensor)
-            del self._buffer.corrected
+    def hook(self) -> ExitStack:
+        """Hook the layer, unless its `forward` takes further arguments.
 
-    def _retype(self, kind: type[Tensor]) -> None:
-        self._buffer.__class__ = kind  # in place, since the script may hold the buffer
-        if self._layer.running_mean is self._buffer:
-            # a model that torch 2.6 has compiled looks at a buffer's type only after an assignment
-            self._layer.running_mean = self.plain_mean
-            self._layer.running_mean = self._buffer
+        TorchScript compiles the hooks too, and refuses them if their types are not the layer's.
+        """
 
-    def batch_norm(
+        def before(layer, args: tuple[Tensor]) -> None:  # type: ignore[no-untyped-def]
+            if not torch.jit.is_scripting():  # type: ignore[attr-defined]
+                self._before(layer, args)
+
+        def after(layer, args: tuple[Tensor], output: Tensor) -> Tensor:  # type: ignore[no-untyped-def]
+            if not torch.jit.is_scripting():  # type: ignore[attr-defined]
+                output = self._after(layer, args, output)
+            return output
+
+        takes_more = len(getfullargspec(type(self._layer).forward).args) > 2
+        return ExitStack() if takes_more else hook_around(self._layer, before, after)
+
+    def _is_due(self, layer: Any) -> bool:
+        return bool(layer.training and self.is_applied and is_hooked(layer))
+
+    def _before(self, layer: Any, args: Sequence[Any]) -> None:
+        if self._is_due(layer) and not torch.compiler.is_dynamo_compiling():
+            self.was_transformed |= torch._C._are_functorch_transforms_active()
+            if not _is_traced(args):
+                _THREAD.enter(_Interception(layer, self._batch_norm))
+
+    def _after(self, layer: Any, args: Sequence[Any], output: Tensor) -> Tensor:
+        # after a graph break, one hook may be compiled and the other not
+        if _THREAD.modes and _THREAD.modes[-1].layer is layer:
+            _THREAD.leave()
+        elif self._is_due(layer) and self._has_torchs_forward and not _is_traced(args):
+            has_batch = args and output is not None and output.numel()  # None after an error
+            return self._once_more(layer, args[0]) if has_batch else output
+        return output
+
+    def _batch_norm(
         self,
+        layer: Any,
         batch: Tensor,
-        running_mean: Tensor,
-        running_var: Tensor,
+        running_mean: Tensor | None,
+        running_var: Tensor | None,
         weight: Tensor | None = None,
         bias: Tensor | None = None,
         training: bool = False,
         momentum: float = 0.1,
         eps: float = 1e-5,
     ) -> Tensor:
-        if not (training and batch.numel()):
+        """Stand in for `functional.batch_norm` within a layer's forward pass."""
+        is_own = running_mean is None or running_mean is layer.running_mean
+        if not (training and is_own and batch.numel() and batch.shape[1] == self.sums.shape[1]):
             return functional.batch_norm(
                 batch, running_mean, running_var, weight, bias, training, momentum, eps
             )
-        # a variance may exceed float16
-        dtype = torch.float32 if running_var.dtype == torch.float16 else running_var.dtype
+        output, own, pooled = self._normalised(layer, batch, weight, bias, eps)
+        if running_mean is not None and running_var is not None:
+            self._count(*own)
+            for running, found in zip((running_mean, running_var), pooled, strict=True):
+                # `data` leaves the version alone, as torch's own kernel does
+                running.data.copy_(running.to(found).lerp(found, momentum))
+        return output
+
+    def _once_more(self, layer: Any, batch: Tensor) -> Tensor:
+        """Replace the output of a plain pass, and what that has added to the running statistics."""
+        output, own, pooled = self._normalised(layer, batch, layer.weight, layer.bias, layer.eps)
+        if layer.track_running_stats and layer.running_mean is not None:
+            self._count(*own)
+            momentum = 1 / layer.num_batches_tracked if layer.momentum is None else layer.momentum
+            layer.running_mean.data.add_(momentum * (pooled[0] - own[0]))
+            layer.running_var.data.add_(momentum * (pooled[1] - own[1])).relu_()
+        return output
+
+    def _normalised(
+        self, layer: Any, batch: Tensor, weight: Tensor | None, bias: Tensor | None, eps: float
+    ) -> tuple[Tensor, _Statistics, _Statistics]:
+        """Return the corrected output, the batch's statistics, and the pooled ones."""
+        known = layer.running_var if weight is None else weight
+        dtype = batch.dtype if known is None else known.dtype
+        dtype = torch.float32 if dtype == torch.float16 else dtype  # a variance may exceed float16
         shift, scale, slope, intercept = self.correction.to(batch.device, dtype).unbind()
         gain, offset = (scale, shift) if weight is None else (weight * scale, weight * shift)
         offset = offset if bias is None else offset + bias
         # with a momentum of 1, these two get the statistics of the batch
         mean, variance = torch.zeros_like(scale), torch.zeros_like(scale)
         output = functional.batch_norm(batch, mean, variance, gain, offset, True, 1.0, eps)
-        self.sums.add_(torch.stack([mean, variance, torch.ones_like(mean)]).to(self.sums))
         pooled = intercept.addcmul(slope, variance + eps)
-        corrected = mean - shift * pooled.sqrt(), (pooled - eps).relu()
-        for running, found in zip((running_mean, running_var), corrected, strict=True):
-            # `data` leaves the version alone, as torch's own kernel does
-            running.data.copy_(running.to(found).lerp(found, momentum))
-        return output
+        return output, (mean, variance), (mean - shift * pooled.sqrt(), (pooled - eps).relu())
+
+    def _count(self, mean: Tensor, variance: Tensor) -> None:
+        self.sums.add_(torch.stack([mean, variance, torch.ones_like(mean)]).to(self.sums))
 
 
-class _RunningMean(Tensor):
-    """Hands `functional.batch_norm` to a correction. All results and copies are plain tensors."""
+class _Interception(TorchFunctionMode):
+    """Hands one layer's calls of `functional.batch_norm` to another function."""
 
-    corrected: _CorrectedLayer
+    def __init__(self, layer: Any, batch_norm: Callable[..., Tensor]) -> None:
+        self.layer, self._batch_norm = layer, batch_norm
 
-    @classmethod
-    def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
-        with torch._C.DisableTorchFunctionSubclass():
-            if getattr(torch.compiler, "is_exporting", bool)():  # torch 2.6 lacks it
-                return func(*args, **kwargs)
-            if func is functional.batch_norm and not _is_traced(args):
-                mean = args[1] if len(args) > 1 else kwargs["running_mean"]
-                func = mean.corrected.batch_norm if isinstance(mean, cls) else func
-            # compiled graphs and torch's dispatch modes refuse a subclass that they do not know
-            if torch.compiler.is_compiling() or torch._C._len_torch_dispatch_stack():
-                return func(*_plain(args), **{key: _plain(one) for key, one in kwargs.items()})
-            result = func(*args, **kwargs)
-            if args and isinstance(args[0], cls):  # assigning to `data` gives it other memory
-                args[0].corrected.plain_mean = args[0].detach()
-            return result
-
-    def __deepcopy__(self, memo: Any) -> Tensor:
-        return copy.deepcopy(self._as_plain(), memo)
-
-    def __reduce_ex__(self, protocol: Any) -> Any:
-        return self._as_plain().__reduce_ex__(protocol)  # type: ignore[no-untyped-call]
-
-    def _as_plain(self) -> Tensor:
-        """Keep the attributes that the script or a library has set."""
-        plain = self.detach()
-        vars(plain).update(vars(self))
-        del vars(plain)["corrected"]
-        return plain
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func is functional.batch_norm:
+            return self._batch_norm(self.layer, *args, **(kwargs or {}))
+        return func(*args, **(kwargs or {}))
 
 
-def _plain(value: Any) -> Any:
-    if type(value) in (list, tuple):
-        return type(value)([_plain(one) for one in value])
-    return value.corrected.plain_mean if isinstance(value, _RunningMean) else value
+class _OpenModes(threading.local):
+    """Torch keeps a stack of modes for each thread, and these are the interceptions on it."""
+
+    def __init__(self) -> None:
+        self.modes: list[Any] = []
+
+    def enter(self, mode: Any) -> None:
+        self.modes.append(mode.__enter__())
+
+    def leave(self) -> None:
+        self.modes.pop().__exit__(None, None, None)
+
+
+_THREAD = _OpenModes()
 
 
 def _is_traced(args: Sequence[Any]) -> bool:
-    """Whether the pass is being recorded, or runs under `torch.func`, which bars side effects."""
-    return (
-        torch._C._are_functorch_transforms_active()
-        or torch.jit.is_tracing()  # type: ignore[attr-defined, no-untyped-call]
-        or any(isinstance(one, torch.fx.Proxy) for one in args)
+    """Whether the pass is being recorded, has no values, or runs under `torch.func`."""
+    if torch._C._are_functorch_transforms_active():
+        return True
+    if torch.compiler.is_dynamo_compiling():
+        return getattr(torch.compiler, "is_exporting", bool)()  # torch 2.6 lacks it
+    return torch.jit.is_tracing() or any(  # type: ignore[attr-defined, no-untyped-call]
+        isinstance(one, torch.fx.Proxy) or is_fake(one) or getattr(one, "is_meta", False)
+        for one in args
     )

@@ -32,8 +32,9 @@ _TRY_FREEZING = (
 )
 _BYPASSED = (
     "the members' BatchNorm statistics differ, but a layer runs where it cannot be corrected, as "
-    "in TorchScript or a kernel of its own, so the result may score poorly; try "
-    "train.freeze_batchnorm = true, unless that layer only belongs to an averaged copy"
+    "in TorchScript, torch.func, a compiled subclass or a kernel of its own, so the result may "
+    "score poorly; try train.freeze_batchnorm = true, unless that layer only belongs to an "
+    "averaged copy"
 )
 _OLDER = (
     "an input of BatchNorm is constant at a member of release 0.14, so the saved model may have "
@@ -114,10 +115,10 @@ class Correction:
             self.suspend()
 
     def suspend(self) -> None:
-        """Make the layers plain until `resume`."""
-        self._layers.remove()
+        """Have the layers run plainly until `resume`."""
+        self._layers.suspend()
 
     def stop(self) -> None:
         """Make the layers plain for good, unless further steps follow."""
         self._is_on = False
-        self.suspend()
+        self._layers.remove()

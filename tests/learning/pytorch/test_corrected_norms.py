@@ -2,12 +2,12 @@
 
 import copy
 import pickle  # noqa: TID251 (as torch.save does with a whole model)
+from functools import partial
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
-from torch.fx.experimental.proxy_tensor import make_fx
 from torch.utils.checkpoint import checkpoint
 
 from p2pfl.learning.pytorch.corrected_norms import CorrectedNorms
@@ -16,6 +16,7 @@ from p2pfl.updates.rules.local.norm_correction import NormCorrection
 X = torch.tensor([[1.0, 10], [3, 30]]).repeat(500, 1)
 CORRECTION = np.float32([[1, -1], [0.5, 2], [4, 0.25], [0, 0]])
 CORRECTED = torch.tensor([[0.5, -3], [1.5, 1]])
+PLAIN = torch.tensor([[-1.0, -1], [1, 1]])
 
 
 class WithActivation(nn.BatchNorm1d):
@@ -28,6 +29,22 @@ def corrected(layer):
     norms.correct_by(CORRECTION)
     norms.apply()
     return norms
+
+
+def eager(forward):
+    return forward
+
+
+def compiled(forward, fullgraph=True):
+    torch.compiler.reset()
+    return torch.compile(forward, backend="aot_eager", fullgraph=fullgraph)
+
+
+BOTH_WAYS = [eager, pytest.param(compiled, marks=pytest.mark.slow)]
+
+
+def doubled(layer, args, output):
+    return 2 * output
 
 
 def assert_near(found, expected):
@@ -61,15 +78,114 @@ def test_a_subclass_keeps_its_own_forward_pass():
     assert_near(layer(X), CORRECTED.relu())
 
 
-def test_copies_are_plain_and_so_is_the_layer_afterwards():
-    names = set(vars(layer := nn.BatchNorm1d(2)))
-    norms = corrected(layer)
-    assert b"p2pfl" not in pickle.dumps(layer)
-    assert type(copy.deepcopy(layer).running_mean) is torch.Tensor
-    assert type(layer.state_dict()["running_mean"]) is torch.Tensor
-    assert set(vars(layer)) == names
+def test_copies_have_only_the_scripts_hooks_and_so_has_the_layer_afterwards():
+    (layer := nn.BatchNorm1d(2)).register_forward_hook(doubled)
+    before, norms = pickle.dumps(layer), corrected(layer)
+    assert pickle.dumps(layer) == before
+    assert_near(copy.deepcopy(layer)(X), 2 * PLAIN)
+    assert_near(layer(X), 2 * CORRECTED)
     norms.remove()
-    assert (type(layer.running_mean), vars(layer.running_mean)) == (torch.Tensor, {})
+    assert (list(layer._forward_hooks.values()), layer._forward_pre_hooks) == ([doubled], {})
+    assert not vars(layer._forward_hooks)
+
+
+def test_the_buffers_stay_plain_tensors():
+    corrected(layer := nn.BatchNorm1d(2, momentum=1.0))
+    layer(X)
+    assert {type(one) for one in layer.buffers()} == {torch.Tensor}
+    assert nn.Parameter(layer.running_mean).tolist() == pytest.approx([0, 25], abs=0.01)
+
+
+@pytest.mark.parametrize("prepare", BOTH_WAYS)
+def test_a_pass_that_tracks_no_statistics_is_corrected_and_leaves_them_alone(prepare):
+    norms = corrected(layer := nn.BatchNorm1d(2))
+    layer.track_running_stats = False
+    assert_near(prepare(layer)(X), CORRECTED)
+    assert (layer.running_mean.tolist(), layer.running_var.tolist()) == ([0, 0], [1, 1])
+    assert np.isnan(norms.take_statistics()).all()
+
+
+@pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
+def test_a_pass_that_fails_leaves_no_mode_behind(error):
+    class Failing(nn.BatchNorm1d):
+        def forward(self, x):
+            raise error
+
+    norms = corrected(layer := Failing(2))
+    with pytest.raises(error):
+        layer(X)
+    if error is KeyboardInterrupt:
+        norms.remove()
+    assert not torch.overrides.has_torch_function((X,))
+
+
+def test_a_layer_whose_hooks_were_cleared_runs_plainly_and_is_noticed():
+    norms = corrected(layer := nn.BatchNorm1d(2))
+    layer._forward_hooks.clear()
+    assert_near(layer(X), PLAIN)
+    assert not torch.overrides.has_torch_function((X,))
+    norms.take_statistics()
+    assert norms.is_bypassed
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch's own, after a graph break
+@pytest.mark.parametrize("momentum, is_strict", [(0.3, True), (None, False)])
+def test_compiled_and_eager_passes_agree(momentum, is_strict):
+    found = []
+    for prepare in eager, partial(compiled, fullgraph=is_strict):
+        (layer := nn.BatchNorm1d(2, momentum=momentum)).register_forward_hook(doubled)
+        norms = corrected(layer)
+        forward = prepare(layer)
+        output = forward(x := X.clone().requires_grad_()) * forward(2 * X + 1)
+        output[0].sum().backward()
+        statistics = torch.tensor(norms.take_statistics())
+        found.append([output, x.grad, layer.weight.grad, statistics, *layer.buffers()])
+    torch.testing.assert_close(*found, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.slow
+def test_blocks_that_are_compiled_one_by_one_share_their_code():
+    blocks = [nn.Sequential(nn.BatchNorm1d(2)) for _ in range(3)]
+    for block in blocks:
+        corrected(block[0])
+    forward = compiled(lambda block: block(X))
+    forward(blocks[0])
+    with torch.compiler.set_stance("fail_on_recompile"):
+        for block in blocks:
+            assert_near(forward(block), CORRECTED)
+
+
+@pytest.mark.slow
+def test_compiled_code_can_list_the_buffers_and_swap_them():
+    corrected(layer := nn.BatchNorm1d(2, momentum=1.0))
+
+    def forward(x):
+        buffers = {name: one.clone() for name, one in layer.named_buffers()}
+        return torch.func.functional_call(layer, buffers, (x,)) + len(list(layer.buffers()))
+
+    assert_near(compiled(forward)(X), CORRECTED + 3)
+    assert layer.running_mean.tolist() == [0, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["compiled subclass", "further argument", "forward", "torch.func"])
+def test_a_pass_that_cannot_be_corrected_runs_plainly_and_is_noticed(way):
+    class Masked(nn.BatchNorm1d):
+        def forward(self, x, mask=1):
+            return mask * super().forward(x)
+
+    kinds = {"compiled subclass": WithActivation, "further argument": Masked}
+    norms = corrected(layer := kinds.get(way, nn.BatchNorm1d)(2))
+    layer.track_running_stats = way != "torch.func"
+    forward = {
+        "compiled subclass": compiled(lambda x: checkpoint(layer, x, use_reentrant=False)),
+        "forward": layer.forward,
+        "torch.func": lambda x: torch.func.vjp(layer, x)[0],
+    }
+    assert_near(forward.get(way, layer)(X).relu(), PLAIN.relu())
+    norms.take_statistics()
+    assert norms.is_bypassed
 
 
 def test_a_clone_by_attributes_is_corrected_and_uses_its_own_parameters():
@@ -77,6 +193,7 @@ def test_a_clone_by_attributes_is_corrected_and_uses_its_own_parameters():
     clone = object.__new__(type(layer))
     clone.__dict__ = vars(layer) | {"_parameters": {"weight": 2 * layer.weight, "bias": None}}
     assert_near(clone(X), 2 * CORRECTED)
+    assert_near(pickle.loads(pickle.dumps(clone))(X), 2 * PLAIN)
 
 
 @pytest.mark.parametrize("momentum", [0.01, 0.1, 1, None])
@@ -92,7 +209,7 @@ def test_plain_layers_are_measured_without_what_else_writes_their_statistics(mom
     with norms.meter.confined():
         layer(X)
     layer(7 * X)
-    assert type(layer.running_mean) is torch.Tensor
+    assert not layer._forward_hooks
     assert norms.take_statistics() == pytest.approx(np.array([[2, 20], [1, 10]]), rel=0.01)
 
 
@@ -145,7 +262,7 @@ def test_a_model_that_is_compiled_already_is_compiled_only_once_more(has_checkpo
     compiled(X)
     norms = corrected(model[0])
     assert_near(compiled(X), CORRECTED)
-    norms.remove()
+    norms.suspend()
     norms.apply()
     norms.correct_by(CORRECTION * np.float32([[2], [2], [0.25], [1]]))
     with torch.compiler.set_stance("fail_on_recompile"):
@@ -153,6 +270,10 @@ def test_a_model_that_is_compiled_already_is_compiled_only_once_more(has_checkpo
     outputs.sum().backward()
     assert_near(model.eval()(X), 2 * CORRECTED)
     assert norms.take_statistics()[0] == pytest.approx([2, 20])
+    for undo in norms.suspend, norms.remove:
+        undo()
+        model.train()
+        assert_near(compiled(X), PLAIN)
 
 
 def test_a_variance_beyond_float16_leaves_the_running_one_finite():
@@ -179,46 +300,8 @@ def test_transforms_and_exports_in_training_mode_get_the_plain_layer():
     assert_near(torch.export.export(model, (X,)).module()(X), plain)
 
 
-@pytest.mark.slow
-def test_compiled_code_can_read_the_running_mean_also_under_a_transform():
-    torch.compiler.reset()
-    corrected(layer := nn.BatchNorm1d(2, momentum=1.0))
-    layer(X)
-    layer.eval()
-
-    def read(x):
-        mean = layer.running_mean
-        (mapped,) = torch.vmap(layer.forward)(x[None])
-        return mapped + mean.data - torch.cat([mean])[: mean.shape[0]]
-
-    assert_near(torch.compile(read, backend="aot_eager", fullgraph=True)(X), CORRECTED)
-
-
-@pytest.mark.slow
-def test_dispatch_modes_and_a_compiled_average_accept_the_running_mean():
-    corrected(layer := nn.BatchNorm1d(2, momentum=1.0))
-    layer(X)
-    assert_near(make_fx(layer.eval())(X)(X), CORRECTED)
-    average = nn.BatchNorm1d(2).eval()
-
-    def update():
-        torch._foreach_copy_(list(average.buffers()), list(layer.buffers()))
-
-    torch.compile(update, backend="aot_eager", fullgraph=True)()
-    assert_near(average(X), CORRECTED)
-
-
-@pytest.mark.slow
-def test_a_compiled_model_sees_a_running_mean_that_was_swapped_in():
-    corrected(layer := nn.BatchNorm1d(2).eval())
-    compiled = torch.compile(lambda x: layer(x), backend="aot_eager", fullgraph=True)
-    compiled(X)
-    layer.running_mean.data = torch.ones(2)
-    assert_near(compiled(X), X[:2] - 1)
-
-
-def test_a_copy_keeps_the_attributes_of_the_running_mean():
-    corrected(layer := nn.BatchNorm1d(2))
-    layer.running_mean.is_loaded = True
-    for one in copy.deepcopy(layer.running_mean), copy.copy(layer.running_mean):
-        assert vars(one) == {"is_loaded": True}
+def test_a_pass_without_values_is_left_alone():
+    norms = corrected(layer := nn.BatchNorm1d(2))
+    shapes = {name: one.to("meta") for name, one in layer.state_dict().items()}
+    assert torch.func.functional_call(layer, shapes, (X.to("meta"),)).shape == X.shape
+    assert np.isnan(norms.take_statistics()).all()
