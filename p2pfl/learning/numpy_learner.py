@@ -327,7 +327,7 @@ class NumpyLearner(Learner):
         self._train = checked
         self.samples = len(self._train[1])
         self._batches = Batches(self.samples, self._task.batch_size, self._rng)
-        if type(self._model) is MLP:  # any other model has a loss of its own
+        if _trains_as_mlp(self._model):  # any other model has a loss of its own
             self.class_rows = np.bincount(checked[1], minlength=self._model.widths[-1])
 
     def keep_classes(self, teacher: Teacher | None) -> None:
@@ -438,6 +438,12 @@ class NumpyLearner(Learner):
                 f"{outputs.shape}: classes must be 0 .. {outputs.shape[-1] - 1}"
             )
         return x, y
+
+
+def _trains_as_mlp(model: NumpyModel) -> bool:
+    """Whether it is an `MLP`, or a subclass that only begins with other weights."""
+    methods = "outputs", "gradient", "backpropagate", "activations"
+    return all(getattr(type(model), name, None) is getattr(MLP, name) for name in methods)
 
 
 def _predictor(model: NumpyModel, arrays: State) -> Predictor:
