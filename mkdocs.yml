@@ -32,6 +32,7 @@ nav:
       - The end of a run: results.md
       - Seals and kept models: seals.md
   - Operate:
+      - Operate a swarm: operate.md
       - Deployment: deployment.md
       - Across sites: across-sites.md
       - Watch a run: monitoring.md

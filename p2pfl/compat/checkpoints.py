@@ -104,7 +104,8 @@ def _changed_frozen_values(found: CheckpointFile, learner: Learner) -> dict[str,
         if name not in frozen or frozen[name].shape != array.shape:
             raise StateError(
                 f"{found.path} has '{name}' of shape {array.shape}, and this node's model has not; "
-                "undo that change to continue from it, or start anew with another --state-dir"
+                "undo that change to continue from it, or start anew with another --state-dir; to "
+                'keep the weights that fit, see "Change the model" in docs/operate.md'
             )
         if not np.array_equal(frozen[name], array):
             changed[MODEL + name] = array

@@ -40,8 +40,9 @@ from tests.docs.reading import (
 )
 from tests.integration.netns import missing
 
-RUNNABLE = [name for name in DOCUMENTS if steps(name) and name != "docs/extending.md"]
-"""`test_extending.py` runs that page, and removes what it registers."""
+WITH_OWN_TEST = ("docs/extending.md", "docs/operate.md")
+"""The first must remove what it registers, and the second needs a device that fails."""
+RUNNABLE = [name for name in DOCUMENTS if steps(name) and name not in WITH_OWN_TEST]
 
 
 @pytest.mark.slow

@@ -89,7 +89,7 @@ def test_the_best_model_is_that_of_the_present_experiment(script, tmp_path):
 def test_a_model_of_another_width_needs_resume_false_and_the_earlier_one_is_kept(script, tmp_path):
     script()
     earlier = json_output("report", tmp_path)["model_id"]
-    with pytest.raises(StateError, match=r"start anew with join\(resume=False\)$"):
+    with pytest.raises(StateError, match=r"start anew with join\(resume=False\); to keep"):
         script(width=6)
     assert script(width=6, resume=False).steps == EPOCHS * BATCHES
     assert json_output("export", tmp_path, tmp_path / "wide.npz")["parameters"] == 43
