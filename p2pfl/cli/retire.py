@@ -106,8 +106,8 @@ def _classes(classes: list[int | str]) -> str:
 def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:
     if names := list_text(answer["unable"], _SHOWN):
         yield (
-            f"an earlier p2pfl cannot follow, so the wait goes on at {names}; upgrade there, and "
-            "at any relay on the way"
+            f"an earlier p2pfl cannot follow, so the wait goes on at {names}, which may hold up "
+            "seals; upgrade there, and at any relay on the way"
         )
     if names := list_text(answer["pending"], _SHOWN):
         yield f"not yet confirmed by {names}; leave this node running, and it passes it on"

@@ -23,6 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.limits import put_bounded
+from p2pfl.core.parameters.names import as_metadata, names_in
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.seal import Name, pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
@@ -234,9 +235,9 @@ class Absences:
         others = self._rows((record.present | record.away) - {member}, size)[:, 0].sum(axis=0)
         its = self._rows([member], size)[0, 0]
         whole = its + others + (0 if own is None else own)
-        names = self._node.layout.facts.get("classes", "").split(", ")
+        names = names_in(as_metadata(self._node.layout.facts), "classes")
         found = map(int, np.flatnonzero(its > ABSENT_SHARE * whole))
-        return [names[one] if len(names) == size else one for one in found]  # or a name has a comma
+        return [names[one] if len(names) == size else one for one in found]
 
     def at_risk(self, model: Provenance) -> list[str]:
         """Name those without whom this model has trained on, unless all their classes are kept."""

@@ -125,7 +125,7 @@ class Retiring:
             )
         names = self._names()
         member = find_member(word, names)
-        is_live = member == node.id or peers.is_member(member)
+        is_live = member in peers.unsuspected()
         old = record.retirements.get(member)
         if not is_live and (old is None or old.has_returned):
             # by the clock, since this node may have missed earlier versions

@@ -6,7 +6,7 @@ from p2pfl.core.results import provenance
 from p2pfl.core.results.seal import Seal
 from p2pfl.results.credit import Credit
 from p2pfl.results.result_store import ResultStore
-from p2pfl.results.rules import names
+from p2pfl.results.rules.attendance import RunAttendance
 from p2pfl.results.rules.known_seals import KnownSeals
 from p2pfl.results.sealer import Sealer
 from tests.sim.seal_fuzz import failures_of
@@ -43,7 +43,7 @@ PLANTED = {
     "does not credit a site": (Credit, "on_exchange", lambda *_: None),
     "weights from another run": (Sealer, "is_of_other_run", lambda sealer, peer: False),
     "not trained the model in run 2": (Credit, "enter_run", lambda credit, number: False),
-    "without a listed site": (names, "lacking", lambda listed, given: []),
+    "without a listed site": (RunAttendance, "lacking_in", lambda self, given: []),
 }
 FIRST_SEED = {
     "status 0 and two models": 3,

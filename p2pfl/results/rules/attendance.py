@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection, Mapping
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
 from p2pfl.core.results.seal import SITES_MAX, Seal
-from p2pfl.results.rules import names
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.roster import Roster, roll_call
 from p2pfl.support.wall_clock import elapsed_s
@@ -101,12 +100,12 @@ class RunAttendance:
     @property
     def lacking(self) -> list[str]:
         """The listed names that no site here has."""
-        return names.lacking(self.listed, self.roster.names)
+        return self.lacking_in(self.roster.names)
 
     @property
     def doubled(self) -> list[str]:
         """The listed names that several sites here have; nobody can know which is the right one."""
-        return names.doubled(self.listed, self.roster.names)
+        return self._doubled_in(self.roster.names)
 
     @property
     def is_held_up(self) -> bool:
@@ -160,11 +159,18 @@ class RunAttendance:
             met = {site.node: site.name for site in self.roster.sites}
         return dict(sorted(met.items())[:SITES_MAX]) if len(met) >= self.members > 0 else {}
 
+    def lacking_in(self, given: Collection[str]) -> list[str]:
+        """Return the listed names that are not given, which a count could not tell."""
+        return sorted(name for name in self.listed if name not in given)
+
+    def _doubled_in(self, given: Collection[str]) -> list[str]:
+        return sorted(name for name in self.listed if list(given).count(name) > 1)
+
     def _are_listed(self, given: Collection[str]) -> bool:
-        return not (names.lacking(self.listed, given) or names.doubled(self.listed, given))
+        return not (self.lacking_in(given) or self._doubled_in(given))
 
     def _are_all(self, given: Collection[str]) -> bool:
-        return len(given) >= self.members and not names.lacking(self.listed, given)
+        return len(given) >= self.members and not self.lacking_in(given)
 
     def _fixed_sites(self, best: Seal | None) -> dict[str, str]:
         sealed = best.sites if best is not None else {}

@@ -21,7 +21,6 @@ from p2pfl.core.results.seal import (
     Unsigned,
     Why,
 )
-from p2pfl.results.rules import names
 from p2pfl.results.rules.attendance import RunAttendance
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.support.units import list_text
@@ -115,7 +114,7 @@ class Candidates:
             return (*self._facts, *dates)
         # The proposer may run an earlier release. Those know no listed names, 0.4 does not say who
         # trained the model, and 0.5 credits a site for its steps in earlier runs.
-        lacking = names.lacking(self._attendance.listed, candidate.named.values())
+        lacking = self._attendance.lacking_in(candidate.named.values())
         for seal in seals:
             if seal.candidate.model == candidate.model:
                 if candidate.run > 1 and seal.gap and ledger.me not in seal.sites:
@@ -140,9 +139,7 @@ class Candidates:
         if excused:
             self._facts += (candidate.marks(FORMER, excused),)
         sites = {name for node, name in candidate.named.items() if node not in gone}
-        self._facts += _lacking(
-            names.lacking(self._attendance.listed, sites & {*trainers.values()})
-        )
+        self._facts += _lacking(self._attendance.lacking_in(sites & {*trainers.values()}))
         return candidate
 
     def _is_only_end(self, base: Seal, signers: tuple[Site, ...], *, is_sure: bool) -> bool:
