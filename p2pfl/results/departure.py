@@ -7,7 +7,6 @@ import math
 from p2pfl.config import NodeConfig
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Seal
-from p2pfl.results.rules import wording
 from p2pfl.results.rules.phases import TRAINS, Phase
 from p2pfl.results.rules.roster import can_seal
 from p2pfl.results.rules.sealing import Sealing
@@ -156,6 +155,8 @@ class Departure:
         return self._own_reason if is_spread or now >= self._stops_at else ""
 
     def _after_end(self, final: Seal, now: float) -> str:
+        from p2pfl.results.rules import wording  # a swarm without an end never needs it
+
         ledger = self._sealing.ledger
         if ledger.me not in ledger.holders(final):
             return self._without_model(final, now)
@@ -164,7 +165,8 @@ class Departure:
             has_greeted = now - self._started_at >= _GREETING_S
             if is_needed or not has_greeted:
                 return ""
-            return f"{wording.ending(final)}. {self._unused_data(final)}"
+            advice = wording.SPENT if self._is_spent else "to train on, add --next-run"
+            return f"{wording.ending(final)}. {self._unused_data(final)}; {advice}"
         if self.lacking(final) and now - self._ended_at < self._wait_s:
             return ""
         return wording.ending(final)
@@ -176,8 +178,7 @@ class Departure:
         unused = "any new rows, columns or classes are"
         if then and ledger.own.rows not in (0, then):
             unused = f"the new data ({ledger.own.rows:,} rows to train on, {then:,} then) are"
-        advice = wording.SPENT if self._is_spent else "to train on, add --next-run"
-        return f"Nothing was trained now, so {unused} unused; {advice}"
+        return f"Nothing was trained now, so {unused} unused"
 
     def _without_model(self, final: Seal, now: float) -> str:
         if now - max(self._ended_at, self._received_at) <= _UNOBTAINABLE_S:

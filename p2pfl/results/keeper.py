@@ -14,11 +14,18 @@ These are all the models that a node holds in gossip:
 
 Cycles, exchanges and the update rule also have working vectors, which `node/memory.py` counts.
 
-While a member is away (`rules/members.py`), a running node serves `shared`. It returns to `mean`
-once that has learnt from new data or is plainly better (`choose` in `core/results/provenance.py`).
-It also does when it stops waiting: after a day, if the member is excluded or has hardly trained, or
-if the devices sleep in turn. The teacher is never served. It keeps the member's classes in `mean`,
-and the status names the member if that does not cover all of them (`absences.py`).
+A running node *serves* the model of `choose(sealed=False)`: `node.model()` predicts with it, and its
+scores are shown. That is `mean` while all train. While a member is away (`rules/members.py`), it is
+`shared`, until one of these returns it to `mean`:
+
+- `mean` has learnt from new data, or is plainly better (`choose` in `core/results/provenance.py`,
+  which takes `best` instead if `mean` has since fallen from that);
+- the node stops waiting: after a day, if the member is denied, revoked or retired, if it has hardly
+  trained, or if the devices sleep in turn (`shared_model.py`).
+
+Exports take `sealed` before any of these, while that is current. The teacher is never served. It
+keeps the member's classes in `mean`, and the status names the member if that does not cover all of
+them (`absences.py`).
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from p2pfl.ports import Checkpoint
 from p2pfl.results.copies import Copies
 from p2pfl.results.credit import Credit
 from p2pfl.results.keeper import Keeper
+from p2pfl.results.run_status import describe_run
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.text import printable
 
@@ -134,6 +135,4 @@ class SealedRun:
 
     def describe(self) -> dict[str, Any]:
         """Tell the state of the run, and its result."""
-        from p2pfl.results.run_status import describe_run  # an embedded node may never be asked
-
         return describe_run(self.sealer, self._node.clock() - self._node.started_at)

@@ -34,7 +34,6 @@ from p2pfl.results.copies import Copies
 from p2pfl.results.credit import Credit
 from p2pfl.results.departure import Departure
 from p2pfl.results.result_store import ResultStore
-from p2pfl.results.rules import wording
 from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.members import MemberRecord
@@ -188,7 +187,9 @@ class Sealer:
         if not (stop.next_run and self._has_finished(result)) or run > last:
             return run
         if self._is_spent:
-            raise ConfigError(wording.SPENT)
+            from p2pfl.results.rules.wording import SPENT
+
+            raise ConfigError(SPENT)
         return last + 1
 
     def _given_run(self, highest: int) -> int:
