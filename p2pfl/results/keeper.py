@@ -14,9 +14,9 @@ These are all the models that a node holds in gossip:
 
 Cycles, exchanges and the update rule also have working vectors, which `node/memory.py` counts.
 
-A running node *serves* the model of `choose(sealed=False)`: `node.model()` predicts with it, and its
-scores are shown. That is `mean` while all train. While a member is away (`rules/members.py`), it is
-`shared`, until one of these returns it to `mean`:
+A running node *serves* the model of `choose(sealed=False)`: `node.model()` predicts with it, and
+its scores are shown. That is `mean` while all train. While a member is away (`rules/members.py`),
+it is `shared`, until one of these returns it to `mean`:
 
 - `mean` has learnt from new data, or is plainly better (`choose` in `core/results/provenance.py`,
   which takes `best` instead if `mean` has since fallen from that);

@@ -117,7 +117,7 @@ class Retiring:
         Raises:
             ConfigError: there is no such member, or it may not be retired.
         """
-        node, record, peers = self._node, self._record, self._node.peers
+        record, peers = self._record, self._node.peers
         if any(peers.supports(one, _OF_OTHER_MODES) for one in peers.trainers()):
             raise ConfigError(
                 "members of this swarm run by epochs, in lockstep or in robust mode, where none "
