@@ -33,7 +33,7 @@ from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.interfaces import loopback_host, present
-from p2pfl.lan.storage import namesakes, state_files
+from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
@@ -203,7 +203,7 @@ async def assemble(
         services |= _network_services(node, config, network)
         services |= _disk_services(node, config, path, disk.invitation, transport)
         if config.state_dir:
-            services["namesakes"] = partial(namesakes.keep_notes, path, config.name, state.node)
+            services["namesakes"] = partial(state_files.keep_notes, path, config.name, state.node)
         services |= role.services(node, path)
         yield Assembled(node, services)
         lasting.documents = list(node.documents.store)

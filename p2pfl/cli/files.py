@@ -173,7 +173,7 @@ def export(
         return tuned[0].saved
 
     def rebuild_loop(found: CheckpointFile) -> Checkpoint:
-        from p2pfl.core.parameters.names import names_in
+        from p2pfl.core.parameters.parameters import names_in
         from p2pfl.learning.task.pretrained import save_rebuilt
 
         classes = list(names_in(found.about, "classes"))

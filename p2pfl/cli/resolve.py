@@ -37,7 +37,7 @@ from p2pfl.lan.storage.identity import (
     is_in_use,
     swarm_of,
 )
-from p2pfl.lan.storage.namesakes import noted_in
+from p2pfl.lan.storage.state_files import noted_in
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.support import shell
 from p2pfl.support.text import nfc

@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol, cast
 
 from p2pfl import __version__, product_loader
-from p2pfl.core.parameters.names import names_in
-from p2pfl.core.parameters.parameters import OPAQUE, Layout
+from p2pfl.core.parameters.parameters import OPAQUE, Layout, names_in
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SIGNED_AT, STEPS, Seal
 from p2pfl.errors import ConfigError, StateError, WireError

@@ -10,7 +10,7 @@ from errno import ENOSPC
 from pathlib import Path
 
 from p2pfl.core.parameters import Layout
-from p2pfl.core.parameters.names import as_metadata
+from p2pfl.core.parameters.parameters import as_metadata
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.results.listing import Listed, Listing, model_id
 from p2pfl.core.results.provenance import LATEST, MEAN

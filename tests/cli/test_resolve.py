@@ -16,10 +16,10 @@ from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.discovery.announcement import keyed_name
-from p2pfl.lan.storage import namesakes
+from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, default_path
 from p2pfl.lan.storage.journal import read
-from p2pfl.lan.storage.namesakes import leave_notes
+from p2pfl.lan.storage.state_files import leave_notes
 from p2pfl.ports import PeerAnnouncement
 from tests.build.test_arriving_data import until
 from tests.cli.commands import json_output, output, refusal
@@ -243,7 +243,7 @@ def test_a_name_finds_the_node_of_the_systems_service(home, monkeypatch, tmp_pat
 
 @pytest.mark.slow
 async def test_a_running_node_is_noted_at_a_later_namesake_until_it_is_renamed(home, monkeypatch):
-    monkeypatch.setattr(namesakes, "_POLL_S", 0.02)
+    monkeypatch.setattr(state_files, "_NAMESAKES_POLL_S", 0.02)
     here = {"task": "digits-numpy", "mdns": False, "bind": "127.0.0.1", "state_dir": "second"}
     old = default_path("kitchen", "anna")
     async with start_node("kitchen", name="anna", step_s=0.05, **here):

@@ -9,7 +9,8 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import TypeAlias
@@ -20,6 +21,9 @@ from numpy.typing import NDArray
 from p2pfl.errors import ConfigError
 
 Vector: TypeAlias = NDArray[np.float32]
+
+JSON_SUFFIX = "_json"
+_SEPARATOR = ", "
 
 CHUNK = 1 << 17
 """Values processed without yielding to the event loop. Half a MiB of float32: two chunks fit in a
@@ -163,3 +167,44 @@ def read_only(vector: Vector) -> Vector:
     view = vector.view()
     view.flags.writeable = False
     return view
+
+
+class AmbiguousNames(str):
+    """A fact of joined names that splitting would not give back; `names` has the list.
+
+    The text enters the layout's digest, so it cannot change. A file therefore also states the list
+    as JSON, under `<fact>_json`.
+    """
+
+    names: tuple[str, ...]
+
+
+def joined(names: Sequence[str]) -> str:
+    """The fact that lists these names."""
+    text = _SEPARATOR.join(names)
+    if all(name and "," not in name for name in names):
+        return text
+    fact = AmbiguousNames(text)
+    fact.names = tuple(names)
+    return fact
+
+
+def as_metadata(facts: Mapping[str, str]) -> dict[str, str]:
+    """The entries with which a file states a layout's facts."""
+    about = {}
+    for name, text in facts.items():
+        key = name.replace(" ", "_")
+        about[key] = str(text)
+        if isinstance(text, AmbiguousNames):
+            about[key + JSON_SUFFIX] = json.dumps(text.names)
+    return about
+
+
+def names_in(about: Mapping[str, str], key: str) -> tuple[str, ...]:
+    """The names that a file's metadata list under a key; none if it is missing."""
+    text = about.get(key, "")
+    with suppress(KeyError, ValueError, TypeError, RecursionError):
+        names = json.loads(about[key + JSON_SUFFIX])
+        if isinstance(names, list) and _SEPARATOR.join(names) == text:
+            return tuple(names)
+    return tuple(filter(None, text.split(_SEPARATOR)))

@@ -13,7 +13,7 @@ from itertools import takewhile
 from operator import eq
 
 from p2pfl.core.parameters import SQRT, Layout
-from p2pfl.core.parameters.names import AmbiguousNames
+from p2pfl.core.parameters.parameters import AmbiguousNames
 from p2pfl.core.wire.messages import DESCRIPTION_BYTES_MAX
 
 _TEXT_BYTES_MAX = 1 << 20

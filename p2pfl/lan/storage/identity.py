@@ -7,7 +7,7 @@
     journal.sqlite            journal.py
     protection.json           protection.py
     ledger-count.json         ledger_count.py
-    namesake-*.json           namesakes.py
+    namesake-*.json           state_files.py
     quota.json                checkpoint_file.py
     run-data.json             p2pfl/build/next_run.py
     approved-study/           p2pfl/products/study/approval.py

@@ -1,6 +1,6 @@
-"""Small files of a state directory: the task, the data plan's account, and requests to its node.
+"""Small files of a state directory: the task, the data plan's account, requests and notes.
 
-Both JSON files carry a `format`. Those of p2pfl 0.2 have none, and its account is a bare list.
+The JSON files carry a `format`. Those of p2pfl 0.2 have none, and its account is a bare list.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.identity import is_in_use
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.lan.storage.identity import IDENTITY, default_path, file_name, is_in_use, node_of
+from p2pfl.support.atomic_write import atomic_write, write_private
 from p2pfl.support.files import no_permission, read_bounded
 from p2pfl.support.system import make_file
 
@@ -33,7 +33,10 @@ PLAN = "data-plan.json"
 REQUEST = "export-request"
 FINISH_REQUEST = "finish-request"
 RETIRE_REQUEST = "retire-request"
+_NOTE = "namesake-{}.json"
 FORMAT = 1
+_NAMESAKES_POLL_S = 5.0
+"""A node of the same name may be made later, so the search is repeated."""
 _ANSWER = ".answer"
 _POLL_S, _SILENT_S = 0.5, 5.0
 _UNSAVED_SHARE = 0.001
@@ -237,3 +240,43 @@ def ask_node(request: Path) -> bool:
         request.unlink()
         return False
     return True
+
+
+def leave_notes(path: Path, name: str, node: str) -> None:
+    """Tell the directories that `name` finds where the node with this id keeps its state.
+
+    Commands look for a name among the default state directories and in the current folder. Without
+    these notes, they would take an abandoned node there for one with another `--state-dir`.
+    """
+    own, defaults = os.path.realpath(path), []
+    with suppress(OSError, StateError):
+        usual = default_path("any", name)
+        defaults = list(usual.parent.parent.glob(f"*/{usual.name}"))
+    if own in map(os.path.realpath, defaults):
+        return
+    text = json.dumps({"format": FORMAT, "path": own})
+    for other in (Path(file_name(name)), *defaults):
+        note = other / _NOTE.format(node)
+        with suppress(OSError):
+            is_namesake = (other / IDENTITY).is_file() and os.path.realpath(other) != own
+            if is_namesake and not (note.is_file() and read_bounded(note) == text.encode()):
+                write_private(note, text)
+
+
+async def keep_notes(path: Path, name: str, node: str) -> None:
+    """Call `leave_notes` now and then, until cancelled."""
+    while True:
+        await asyncio.to_thread(leave_notes, path, name, node)
+        await asyncio.sleep(_NAMESAKES_POLL_S)
+
+
+def noted_in(state_dir: Path) -> list[Path]:
+    """The state directories of the nodes that have left a note here, and are still there."""
+    found = []
+    for note in sorted(state_dir.glob(_NOTE.format("*"))):
+        with suppress(OSError, StateError, ValueError, TypeError, KeyError, RecursionError):
+            stated = json.loads(read_bounded(note))
+            path = Path(stated["path"])
+            if stated["format"] == FORMAT and note.name == _NOTE.format(node_of(path)):
+                found.append(path)
+    return found

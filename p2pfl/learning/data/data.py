@@ -13,7 +13,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import chunks
-from p2pfl.core.parameters.names import joined
+from p2pfl.core.parameters.parameters import joined
 from p2pfl.errors import TaskError
 from p2pfl.learning.partition import RULES, Partition, Shard, shards, shifted
 from p2pfl.learning.validation import Arrays, checked_data, describe

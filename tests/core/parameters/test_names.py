@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.core.parameters import Layout
-from p2pfl.core.parameters.names import as_metadata, joined, names_in
+from p2pfl.core.parameters.parameters import as_metadata, joined, names_in
 from p2pfl.core.wire import layout_diff
 
 

@@ -15,7 +15,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 
 from pydantic import Field, model_validator
 
-from p2pfl.core.parameters.names import joined
+from p2pfl.core.parameters.parameters import joined
 from p2pfl.product_loader import SPEC_FACT
 from p2pfl.products.media import Backbone
 from p2pfl.products.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
