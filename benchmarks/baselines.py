@@ -8,7 +8,8 @@ that gains nothing on the tuning seed, and is then run on three other seeds.
     served   accuracy of the models that the nodes hand out at the end
 
 The parts are `shallow`, `deep` and `long`. The last trains the deep network for 60 s at the default
-rate of 0.1, on the exponential graph. They need Debian's dataset-fashion-mnist.
+rate of 0.1, on the exponential graph, and also by plain averaging, which is our gossip without its
+update rule. They need Debian's dataset-fashion-mnist.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ METHODS: dict[str, dict[str, Any]] = {
     "AD-PSGD": {"preset": "ad-psgd"},
     "AD-PSGD, equal bytes": {"preset": "ad-psgd", "train": {"steps_max": LOCAL_STEPS}},
 }
-FEDAVG = "FedAvg, equal bytes"
+FEDAVG, PLAIN = "FedAvg, equal bytes", "plain averaging"
+NODE_KEYS = METHODS | {FEDAVG: METHODS["AD-PSGD, equal bytes"], PLAIN: {"train": {"momentum": 0}}}
 DEEP = MLP(196, 64, 64, 64, 64, 10)
 
 
@@ -76,7 +78,7 @@ def run(
         seed=seed,
         topology=topology,
         task={"name": task, "partition": "classes:2", "learning_rate": rate},
-        node=METHODS["AD-PSGD, equal bytes" if server else method],
+        node=NODE_KEYS[method],
         duration={"seconds": seconds},
         measure={"model": "own", "samples": 20, **server},
     )
@@ -135,7 +137,7 @@ def deep() -> list[dict[str, Any]]:
 
 
 def long() -> list[dict[str, Any]]:
-    return [row(DEEP, method, "exponential", 0.1, 60) for method in ("default", FEDAVG)]
+    return [row(DEEP, method, "exponential", 0.1, 60) for method in ("default", PLAIN, FEDAVG)]
 
 
 if __name__ == "__main__":
