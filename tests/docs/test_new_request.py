@@ -1,4 +1,4 @@
-"""The recipe for a new request in docs/extending.md works on a copy of the package."""
+"""The recipe for a new request that docs/extending.md links to works on a copy of the package."""
 
 import os
 import shutil
@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.docs.reading import ROOT, blocks
+from tests.docs.reading import ROOT
 
 ASK = """
 import asyncio
@@ -43,9 +43,7 @@ def apply(recipe, folder):
 @pytest.mark.slow
 def test_a_request_that_is_added_by_the_recipe_is_answered(tmp_path):
     shutil.copytree(ROOT / "p2pfl", tmp_path / "p2pfl")
-    page = (ROOT / "docs/extending.md").read_text(encoding="utf-8")
-    [recipe] = [block.content for block in blocks(page) if block.language == "diff"]
-    apply(recipe, tmp_path)
+    apply((ROOT / "examples/new_request.diff").read_text(encoding="utf-8"), tmp_path)
     env = os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(ROOT)])}
     done = subprocess.run(
         [sys.executable, "-c", ASK], cwd=tmp_path, env=env, capture_output=True, text=True
