@@ -281,8 +281,6 @@ class GossipState(Replica):
 
     def _is_found_stale(self, exchange: OpenExchange, others_age: int) -> bool:
         """Whether a peer has declined our model as a sleeper's, and not as a newcomer's."""
-        if self.staleness.is_for_sleepers and self.staleness.time.keeps_up_with(exchange.peer):
-            return False  # only the request was late
         was_new = generations.is_behind(exchange.age, others_age, self.staleness.catch_up_ratio)
         return not was_new and self.staleness.weight(self.age, others_age) < 1
 

@@ -32,9 +32,9 @@ from p2pfl.core.parameters import Vector
 
 AWAKE_SHARE = 0.25
 """A node has slept if it has trained for under this share of the time since it met its peer."""
-MASS_SHARE = 0.3
+MASS_SHARE = 0.5
 """A member with this share of all mass is not discounted, since the rest forget too much without
-it. Where they keep its classes, it takes a half."""
+it."""
 DOWNLOAD_MODELS = 20
 """A model that travels in parts is downloaded only after an absence in which one part a cycle would
 have carried so many models, or that was a large part of all its training."""
@@ -65,7 +65,6 @@ class Staleness:
     Attributes:
         time: for how long the model has been in training.
         has_learnt: an own update has moved the weights; steps that move nothing cannot be missed.
-        keeps_classes: the node's training keeps the classes of absent members.
         is_for_sleepers: the rule is `catch-up`, which discounts no model that has trained.
         catch_up_ratio: below this share of its peer's age, a model is replaced.
         assumed_cycle_steps: stands for the length of a cycle until one is known. The first cycle
@@ -74,7 +73,7 @@ class Staleness:
 
     def __init__(self, config: GossipConfig, limit: int, *, trusts_one_peer: bool) -> None:
         self.time = TrainingTime(limit)
-        self.has_learnt = self.keeps_classes = False
+        self.has_learnt = False
         self._config = config
         self._limit = limit
         self._is_on = trusts_one_peer
@@ -154,8 +153,7 @@ class Staleness:
         if self.is_for_sleepers:
             if share < 1 and share * lag.missed < DOWNLOAD_MODELS and lag.age_ratio >= STALE_AGE:
                 return 1.0  # a nap is not worth a download
-            mass = swarm.mass_share(peer if theirs.age < ours.age else None)
-            if mass >= (0.5 if self.keeps_classes else MASS_SHARE):
+            if swarm.mass_share(peer if theirs.age < ours.age else None) >= MASS_SHARE:
                 return 1.0
         weight = self.weight(*ages)
         put_bounded(self._was_discounted, peer, weight < 1, self._limit)
@@ -247,10 +245,6 @@ class TrainingTime:
             self._met_at[peer] = self._lived_s
         else:
             put_bounded(self._met_at, peer, self._lived_s, self._limit)
-
-    def keeps_up_with(self, peer: str) -> bool:
-        """Whether the reply that has just come from a peer shows that this node has not slept."""
-        return peer in self.stated and self.stated[peer].seconds < self._seconds + _TICK_MAX_S
 
     def on_replaced(self) -> None:
         """Note that the model has caught up with a peer's."""
