@@ -23,7 +23,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.limits import put_bounded
-from p2pfl.core.parameters.names import as_metadata, names_in
+from p2pfl.core.parameters.parameters import as_metadata, names_in
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.seal import Name, pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
