@@ -5,7 +5,7 @@ These are all the models that a node holds in gossip:
     latest     its own weights, which train and mix (`core/exchange/replica.py`)
     mean       its estimate of the mean of all members' weights (the same file)
     shared     the mean from when all members last trained together (`shared_model.py`)
-    teacher    a mean from before a member left, and two later ones that may follow it (the same)
+    teacher    a mean from before a member left, and two copies ready for the next one (the same)
     sealed     the last model that all sites have signed (`result_store.py`)
     proposed   those that the sites are about to sign (`copies.py`)
     best       the best on its test data, on the disk (`best_model.py`)
@@ -15,17 +15,19 @@ These are all the models that a node holds in gossip:
 Cycles, exchanges and the update rule also have working vectors, which `node/memory.py` counts.
 
 A running node *serves* the model of `choose(sealed=False)`: `node.model()` predicts with it, and
-its scores are shown. That is `mean` while all train. While a member is away (`rules/members.py`),
-it is `shared`, until one of these returns it to `mean`:
+its scores are shown. That is `mean` while all train, and always if the node keeps no models. While
+a member is away (`rules/members.py`), it is `shared`, until one of these returns it to `mean`:
 
-- `mean` has learnt from new data, or is plainly better (`choose` in `core/results/provenance.py`,
-  which takes `best` instead if `mean` has since fallen from that);
+- all have trained together again;
+- a member has trained on new data, unless the test data show that `mean` has forgotten more;
+- `mean` scores plainly better; if `best` does and `mean` has not kept up, `best` is served;
 - the node stops waiting: after a day, if the member is denied, revoked or retired, if it has hardly
-  trained, or if the devices sleep in turn (`shared_model.py`).
+  trained, or if some devices always sleep while others return (`rules/contributors.py`).
 
-Exports take `sealed` before any of these, while that is current. The teacher is never served. It
-keeps the member's classes in `mean`, and the status names the member if that does not cover all of
-them (`absences.py`).
+`choose` in `core/results/provenance.py` compares the scores. Exports take `sealed` first while that
+is current, so they may be older than what is served. The teacher is never served. It keeps the
+member's classes in `mean` for up to a week, and the status names the member if that does not cover
+all of them (`absences.py`).
 """
 
 from __future__ import annotations

@@ -2,9 +2,10 @@
 
     training   it is here, and its count of steps grows at its usual pace
     away       the failure detector misses it, it says that it is paused, or it has taken no step
-               that counts for `STALLED_S`; in a shorter break it is neither training nor away
-    given up   it has been away for `GIVEN_UP_S`, another node has taken its name, or it is
-               *excluded*: denied, revoked, or retired by an operator (`../retiring.py`)
+               that counts while this node trained for `STALLED_S`; in a shorter break it is
+               neither training nor away
+    given up   it has been away for `GIVEN_UP_S`, or another node has taken its name
+    excluded   it is denied, revoked or retired (`../retiring.py`); like given up, while that holds
 
 One that trains again is a member again. Silence alone says nothing, in a large swarm or on a slow
 line. The record is saved with each checkpoint, and peers tell each other who is away.
@@ -26,7 +27,7 @@ from p2pfl.core.membership.peer_table import Peer, PeerTable
 from p2pfl.core.results.provenance import DAY_S, KnownMember, Provenance, Retirement
 
 GIVEN_UP_S = 7 * DAY_S
-"""A day would not outlast a weekend."""
+"""So long are a member's classes kept. Serving waits a day, which would not outlast a weekend."""
 STALLED_S = 30.0
 PATIENCE = 3
 """What a member has done once, to pause or to stay away, may next take so many times as long."""
