@@ -219,7 +219,7 @@ def _print_statuses(
     # mDNS lists a crashed node for minutes
     failed = [answer for answer in answers if answer.outcome != "node"]
     if len(failed) == len(answers):
-        raise NetworkError(f"{failed[0]}; start a node there, or give the address that it prints")
+        raise NetworkError(f"{failed[0]}; {failed[0].fix}")
     for answer in answers:
         if answer in failed:
             echo(f"p2pfl: {one_line(str(answer))}", err=True)

@@ -155,7 +155,7 @@ async def _find_nodes(
         if answer.outcome == "keyed":
             errors.append(f"{answer}; give its key: {KEY_FIX}")
         elif answer.outcome != "node":
-            errors.append(f"{answer}; start a node there, or give the address that it prints")
+            errors.append(f"{answer}; {answer.fix}")
         elif is_page_needed and await _refuses_page(answer.address, credentials):
             errors.append(f"{answer.address} has no page: start that node without --no-page")
         else:

@@ -6,8 +6,10 @@ names are only labels. If `status.enabled` is off, no status is sent or stored.
 
 from __future__ import annotations
 
+import json
 import math
 from collections.abc import Callable, Mapping
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 import p2pfl
@@ -28,6 +30,11 @@ NO_DATA = "no data"
 """The state of a member without data."""
 _OVERDUE_S, _OVERDUE_CYCLES = 30.0, 10
 """A node that has contributed nothing for both of these does not count as training."""
+_METRICS_BYTES = 1 << 18
+"""Of JSON, for each of two models. The commands of p2pfl 0.14 read no status above 1 MiB."""
+_METRIC_BYTES = 26
+"""The most that a number and its punctuation add to a name."""
+_METRICS_IN_TEXT, _WARNINGS_MAX = 20, 100
 
 
 def state_of(node: Components) -> str:
@@ -67,8 +74,29 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     if found is None:
         return ""
     has_loss = found.accuracy is None and not math.isnan(found.loss)
-    figures = {**found.metrics, **({"test loss": found.loss} if has_loss else {})}
-    return "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
+    figures = dict(islice(found.metrics.items(), _METRICS_IN_TEXT))
+    more = len(found.metrics) - len(figures)
+    figures |= {"test loss": found.loss} if has_loss else {}
+    text = "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
+    return one_line(f"{text}  and {more:,} more" if more else text)
+
+
+def _first_metrics(found: Evaluated | Evaluation | None) -> dict[str, float]:
+    """Return as many of an evaluation's metrics as a status has room for."""
+    metrics, room = {}, _METRICS_BYTES
+    for name, value in found.metrics.items() if found else ():
+        room -= len(json.dumps(name)) + _METRIC_BYTES
+        if room < 0:
+            break
+        metrics[name] = value
+    return metrics
+
+
+def _first_warnings(warnings: list[str]) -> list[str]:
+    """Shorten the list, and its texts, which may quote a user's error or list many members."""
+    shown = [text if len(text) <= LINE_MAX else one_line(text) for text in warnings[:_WARNINGS_MAX]]
+    more = len(warnings) - len(shown)
+    return [*shown, f"{more:,} more warnings are left out"] if more else shown
 
 
 def _privacy(node: Components) -> dict[str, Any]:
@@ -139,6 +167,23 @@ def describe(node: Components) -> dict[str, Any]:
     # Members can read this status, and a single private record may cause a refusal.
     refusal = "" if node.config.privacy.is_on else node.progress.refused_reload
     idle_stage = "data_share" if node.masses.are_in_force else None
+    metrics = _first_metrics(measured)
+    left_out = len(measured.metrics) - len(metrics) if measured else 0
+    warnings = [
+        *of_score.values(),
+        *node.trust.warnings(),
+        *node.incompatible.warnings(),
+        *node.responder.fault_models.warnings,
+        *node.rpc.settings.warnings(node.peers.present()),
+        *(shared.warnings if shared else ()),
+        *node.progress.warnings,
+        *node.recorder.warnings.values(),
+        *weighting.warnings(node),
+        *([f"the served model may have forgotten absent members: {absent}"] if absent else ()),
+    ]
+    if left_out:
+        kept = f"the status has only the first {len(metrics):,} metrics"
+        warnings.insert(0, f"{kept}, and leaves out {left_out:,}; the journal has all")
     return {
         **read_fields(node),
         "node": node.id,
@@ -153,9 +198,10 @@ def describe(node: Components) -> dict[str, Any]:
         "uptime_s": round(now - node.started_at, 3),
         "cycle_steps": state.cycle_steps,
         "since_cycle_s": round(now - node.progress.last_cycle_at, 3),
-        "metrics": dict(measured.metrics) if measured else {},
+        "metrics": metrics,
+        "metrics_left_out": left_out,
         "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
-        "own_metrics": dict(own.metrics) if own else {},
+        "own_metrics": _first_metrics(own),
         "own_test_loss": own.loss if own and math.isfinite(own.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
@@ -198,18 +244,7 @@ def describe(node: Components) -> dict[str, Any]:
         "reply_cache_bytes": state.reply_cache.nbytes,
         "memory_estimate_bytes": node.memory_estimate_bytes,
         "faults": dict(counters.faults),
-        "warnings": [
-            *node.trust.warnings(),
-            *node.incompatible.warnings(),
-            *node.responder.fault_models.warnings,
-            *node.rpc.settings.warnings(node.peers.present()),
-            *(shared.warnings if shared else ()),
-            *node.progress.warnings,
-            *node.recorder.warnings.values(),
-            *weighting.warnings(node),
-            *of_score.values(),
-            *([f"the served model may have forgotten absent members: {absent}"] if absent else ()),
-        ],
+        "warnings": _first_warnings(warnings),
         "score_fell": int(FALL in of_score),
         "at_chance": int(CHANCE in of_score),
         "throttled": list(node.throttle.throttled),

@@ -174,8 +174,17 @@ def test_a_server_that_is_not_a_node_is_reported() -> None:
     assert "has a format unknown to" in error_for(json.dumps({"node": ANNA}).encode())
 
 
+def test_the_status_of_an_old_node_with_many_metrics_is_read() -> None:
+    with serving(
+        json.dumps(STATUS | {"metrics": {f"{n:99}": 1 for n in range(30_000)}}).encode()
+    ) as address:
+        assert p2pfl("status", address).output == format_status(STATUS) + "\n"
+
+
 def test_the_size_of_a_status_response_is_bounded() -> None:
-    endless = error_for(b'{"node": "' + b" " * 10**7)
-    assert "not a node: more than 1,048,576 bytes, expected a status" in endless
+    endless = error_for(b'{"node": "' + b" " * 2**24)
+    assert "not a node: more than 16,777,216 bytes" in endless
+    large = error_for(json.dumps({"name": "anna", "metrics": " " * 2**24}).encode())
+    assert "with a status that is too large to read: more than 16,777,216 bytes; upgrade" in large
     with serving(gzip.compress(b" " * 10**7), coding="gzip") as address:
         assert "answers, but is not a node: " in str(p2pfl("status", address).exception)

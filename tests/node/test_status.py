@@ -292,3 +292,27 @@ async def test_a_node_whose_exchanges_all_fail_says_that_it_is_not_mixing(swarm,
     monkeypatch.undo()
     await asyncio.sleep(2)
     assert nodes[0].responder.status()["state"] == "training"
+
+
+@pytest.mark.parametrize(
+    ("count", "name"),
+    [(1000, "recall"), (20_000, "鳥" * 9), (2, "x" * 10**6)],
+    ids=["all", "many", "long"],
+)
+@virtual
+async def test_the_status_is_bounded_and_says_how_many_metrics_it_leaves_out(swarm, count, name):
+    metrics = {f"{name} {number}": -1 / 3e100 for number in range(count)}
+    learner = Quadratic(TARGET)
+    learner.evaluate = lambda weights: Evaluation(1.0, 0.5, 10, metrics)
+    node = swarm.start("1", learner)
+    await asyncio.sleep(1)
+    node.progress.warnings += [f"{number} {'w' * 5000}" for number in range(120)]
+    status = node.responder.status()
+    assert json.dumps(status).startswith('{"name":'), "clients know a large status by this"
+    assert len(json.dumps(status)) < 2**20
+    assert list(status["metrics"]) == list(metrics)[: count - status["metrics_left_out"]]
+    assert (status["metrics_left_out"] == 0) == (count == 1000)
+    assert status["warnings"][-1].endswith("more warnings are left out")
+    if count != 1000:
+        assert f"leaves out {status['metrics_left_out']:,}" in status["warnings"][0]
+    assert status["test"].endswith(f"and {count - 20:,} more") == (count > 20)

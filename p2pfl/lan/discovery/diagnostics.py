@@ -148,6 +148,8 @@ proxy | wrong | {topic} | {why}
 cut | wrong | {topic} | {why}
     → large packets are lost on the way (a VPN, a mesh, jumbo frames): lower the MTU of one of the
     two devices, as in {system.lower_mtu}
+large | wrong | {topic} | {why}
+    → upgrade that node, or let its task give fewer metrics
 silent | wrong | {topic} | {why}
     → a firewall drops it: allow TCP {port} there ({allow}); or the router isolates its clients
     ('client isolation', 'AP isolation', guest network): switch that off

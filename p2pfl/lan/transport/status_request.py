@@ -28,6 +28,7 @@ Outcome: TypeAlias = Literal[
     "keyed",
     "foreign",
     "cut",
+    "large",
     "silent",
     "refused",
     "unreachable",
@@ -35,7 +36,8 @@ Outcome: TypeAlias = Literal[
     "proxy",
 ]
 STATUS_S = 2.0
-STATUS_BYTES = 1 << 20
+STATUS_BYTES = 1 << 24
+"""A status has up to 3 kB for each of a thousand members, and 0.14 does not bound its metrics."""
 
 OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "node": "answers as another node",
@@ -44,6 +46,7 @@ OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "keyed": "requires its swarm's key",
     "foreign": "answers, but not with this swarm's key",
     "cut": "sends small answers only, large ones do not arrive",
+    "large": "answers, but with a status that is too large to read",
     "silent": "does not answer in time",
     "refused": "refuses the connection",
     "unreachable": "is not reachable",
@@ -54,6 +57,7 @@ OUTCOME_TEXTS: Mapping[Outcome, str] = {
 
 _DECLINED = b"with a key: start yours"
 """Part of the message with which a node that has a key rejects plain HTTP, in 0.1 too."""
+_STATUS_BEGINS = b'{"name":'
 _DETAIL_BYTES = 200
 _OUTCOMES: Mapping[type[PeerUnreachable], Outcome]
 _OUTCOMES = {PeerGone: "refused", PeerUntimely: "clock", PeerForeign: "foreign"}
@@ -80,6 +84,13 @@ class StatusReply:
             f"{self.address} {OUTCOME_TEXTS[self.outcome]}{f': {self.detail}' * bool(self.detail)}"
         )
 
+    @property
+    def fix(self) -> str:
+        """What to do about an address that was expected to be a node's."""
+        if self.outcome == "large":
+            return "upgrade that node, or let its task give fewer metrics"
+        return "start a node there, or give the address that it prints"
+
     def text(self, key: str) -> str | None:
         """A field of the status, as text."""
         value = self.status.get(key)
@@ -104,6 +115,14 @@ def session(credentials: Credentials | None, seconds: float) -> aiohttp.ClientSe
     )
 
 
+class _TooLargeError(ValueError):
+    """A body exceeds its limit; `beginning` has its first bytes."""
+
+    def __init__(self, limit: int, beginning: bytes) -> None:
+        super().__init__(f"more than {limit:,} bytes")
+        self.beginning = beginning
+
+
 async def read_body(response: aiohttp.ClientResponse, limit: int = STATUS_BYTES) -> bytes:
     """Read an untrusted response body.
 
@@ -114,7 +133,7 @@ async def read_body(response: aiohttp.ClientResponse, limit: int = STATUS_BYTES)
     async for chunk in response.content.iter_chunked(1 << 16):
         body += chunk
         if len(body) > limit:
-            raise ValueError(f"more than {limit:,} bytes, expected a status")
+            raise _TooLargeError(limit, bytes(body[:_DETAIL_BYTES]))
     return bytes(body)
 
 
@@ -143,6 +162,9 @@ async def _request_status(client: aiohttp.ClientSession, scheme: str, address: s
     except aiohttp.ClientConnectorError as error:
         found = connection_error(error)
         return StatusReply(address, _OUTCOMES.get(type(found), "unreachable"), detail=str(found))
+    except _TooLargeError as error:
+        is_status = error.beginning.startswith(_STATUS_BEGINS)
+        return StatusReply(address, "large" if is_status else "stranger", detail=str(error))
     except (aiohttp.ClientError, OSError, ValueError, RecursionError) as error:
         return StatusReply(
             address, "stranger", detail=printable(str(error) or type(error).__name__)
