@@ -339,6 +339,10 @@ class Learner(Protocol):
         """Evaluate `weights`, (d,) float32 read-only, on the test data."""
         ...
 
+    def evaluate_kept(self, weights: Vector, state: State) -> Evaluation:
+        """Evaluate an earlier model with the private values in its `state`, and change none."""
+        return self.evaluate(weights)
+
     def state(self) -> State:
         """What a checkpoint keeps besides the weights; may be called while a step runs."""
         return {}

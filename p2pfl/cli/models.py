@@ -106,7 +106,7 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     provenance["at"] = model.provenance.date
     del provenance["clock_at"], provenance["score_history"]
     del provenance["members"], provenance["training_time"]
-    del provenance["teacher"], provenance["kept_classes"]
+    del provenance["teacher"], provenance["kept_classes"], provenance["baseline"]
     del provenance["retirements"], provenance["excluded"]
     provenance["retired"] = model.provenance.retired
     provenance["sealed"] = sealed and _seal_entry(sealed)
@@ -177,7 +177,7 @@ def _trained_by(provenance: Provenance) -> str:
     return text
 
 
-def describe_model(found: CheckpointFile) -> str:
+def describe_model(found: CheckpointFile, *, has_score: bool = True) -> str:
     """Say which model was chosen, how good it is, and who trained it."""
     from p2pfl.cli.model_score import score_text
     from p2pfl.lan.storage.checkpoint_file import CHOSEN_AS
@@ -189,7 +189,7 @@ def describe_model(found: CheckpointFile) -> str:
         if provenance.sealed.shortfall:
             kind = "partial"
         parts = [f"{kind} model {provenance.sealed.model_id}"]
-    if score := score_text(provenance):
+    if has_score and (score := score_text(provenance)):
         parts.append(score)
     if provenance.contributors:
         parts.append(f"trained by {_trained_by(provenance)}")
@@ -250,19 +250,30 @@ Example:
 def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
     """Continue the swarm from a model that a stopped node has kept.
 
-    When this node starts again, all others take the model over, so one node is enough. With
-    --fault-model byzantine no node trusts a single one: stop them all, and restore on each.
+    First stop the member that has spoilt the model, or it does so again. When this node starts, all
+    others take the model over, so one node is enough. With --fault-model byzantine no node trusts
+    a single one: stop them all, and restore on each.
     """
+    from p2pfl.cli.restore_scores import doubts, score_entries, score_lines
+    from p2pfl.core.results.listing import model_id
+    from p2pfl.lan.storage.kept_models import list_models
     from p2pfl.lan.storage.restore import restore as restore_model
 
     found, replaced = restore_model(state_dir, model)
+    restored, undo = found.saved.provenance, replaced and model_id(replaced)
+    warnings = doubts(restored, replaced, list_models(state_dir))
     if as_json:
-        echo(json.dumps({"model": model, "age": steps_of(found.saved.age), "replaced": replaced}))
+        facts = {"model": model, "age": steps_of(found.saved.age), "replaced": undo}
+        echo(json.dumps(facts | score_entries(restored, replaced) | {"warnings": warnings}))
     elif not quiet:
-        echo(f"restored {describe_model(found)}")
+        echo(f"restored {describe_model(found, has_score=restored.sealed is not None)}")
+        for line in score_lines(restored, replaced):
+            echo(line)
         echo(f"{_how_to_go_on(state_dir)}: the other nodes then take this model over")
-        if replaced is not None:
-            echo(f"to undo this: p2pfl restore {shell.quote(str(state_dir))} {replaced}")
+        if undo is not None:
+            echo(f"to undo this: p2pfl restore {shell.quote(str(state_dir))} {undo}")
+    for warning in () if as_json else warnings:
+        echo(f"warning: {warning}", err=True)
 
 
 def _how_to_go_on(state_dir: Path) -> str:

@@ -12,7 +12,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import WeightsRider
-from p2pfl.ports import Evaluation
+from p2pfl.ports import Evaluation, State
 
 
 class Service(Protocol):
@@ -86,10 +86,15 @@ class Keeping(Protocol):
         """Note that this node has got training data which earlier models have not seen."""
 
     def on_new_test_data(self) -> None:
-        """Forget the scores that were measured on the previous test data."""
+        """Note that earlier scores were measured on other test data."""
 
     def present(self) -> Vector:
         """Return the weights that stand for the swarm now."""
+
+    async def score_best(
+        self, present: Evaluation, evaluate: Callable[[Vector, State], Awaitable[Evaluation | None]]
+    ) -> None:
+        """Score the best model on the rows of an evaluation, before `on_evaluation` takes that."""
 
     def on_evaluation(
         self, name: str, found: Evaluation, age: int, weights: Callable[[], Vector] | None = None

@@ -56,7 +56,7 @@ from p2pfl.core.results.provenance import (
 )
 from p2pfl.node.result import Result
 from p2pfl.node.work import Spawn, frozen_copy
-from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore
+from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 from p2pfl.results.absences import Absences
 from p2pfl.results.best_model import BestModel
 from p2pfl.results.model_writer import ModelWriter
@@ -108,10 +108,12 @@ class Keeper:
         self.best = BestModel(
             node,
             store=store,
+            executor=executor,
             results=self.results,
             writer=self._writer,
             shared=self.shared,
             provenance=best,
+            saved=saved.provenance,
         )
         self._shared_evaluated: tuple[float, Evaluation] | None = None
         self._listed: tuple[Provenance, Listing] | None = None
@@ -261,6 +263,12 @@ class Keeper:
         self._shared_evaluated = None
         self.best.on_new_test_data()
 
+    async def score_best(
+        self, present: Evaluation, evaluate: Callable[[Vector, State], Awaitable[Evaluation | None]]
+    ) -> None:
+        """Score the best model again if the rows of this evaluation may be new to it."""
+        await self.best.score_again(present, evaluate)
+
     async def score_kept(
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
     ) -> tuple[Evaluation, int, str] | None:
@@ -346,7 +354,7 @@ class Keeper:
         """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
         with suppress(MemoryError):  # the checkpoint matters more, and needs no copy
             await self.shared.copy_if_shared()
-        latest = self.latest()
+        latest = replace(self.latest(), baseline=self.best.baseline())
         if not latest.is_shared:
             await self.shared.write()
         return await self.shared.with_absences(latest) if self.absences_in_gossip() else latest

@@ -30,6 +30,7 @@ class ResultStore:
         sealed: the model of the highest seal that this node has stored. It may have another
             layout than the node, since a table's layout changes with its spec.
         score_history: returns the `Provenance.score_history` of the node's present run.
+        test_set: the `Score.test_set` of the node's present test data.
     """
 
     def __init__(self, node: Components, store: ModelStore, writer: ModelWriter) -> None:
@@ -39,6 +40,7 @@ class ResultStore:
         self._state = node.state
         self._learner = node.learner
         self.score_history: Callable[[], str] = lambda: ""
+        self.test_set = 0.0
         self.sealed: Checkpoint | None = None
         try:
             self.sealed = store.load(SEALED) if store.is_enabled else None
@@ -135,6 +137,7 @@ class ResultStore:
             int(found.samples),
             has_all_classes=found.has_all_classes,
             is_private=self._config.hides_test_results,
+            test_set=self.test_set,
         )
 
 

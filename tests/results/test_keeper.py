@@ -11,6 +11,7 @@ import pytest
 from safetensors import safe_open
 
 from p2pfl.core.membership.peer_table import Peer
+from p2pfl.core.results.listing import model_id
 from p2pfl.dashboard.metrics import Metrics
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError
@@ -230,7 +231,7 @@ async def test_a_spoilt_swarm_warns_and_continues_from_a_kept_model(swarm, tmp_p
     await asyncio.sleep(1)
     assert learner().evaluate(second.state.x).accuracy < 0.8
     _, replaced = restore(tmp_path / "a1", "best")
-    assert accuracy(tmp_path / "a1", replaced) < 0.8
+    assert accuracy(tmp_path / "a1", model_id(replaced)) < 0.8
     start(swarm, tmp_path, "a1", learner(), 2).trainer._wait_s = lambda: 60.0
     await asyncio.sleep(10)
     assert learner().evaluate(second.state.x).accuracy == accuracy(tmp_path / "a1", "best") > 0.93

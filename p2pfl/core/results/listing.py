@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from hashlib import blake2b
 from os import PathLike
 from typing import NamedTuple
@@ -172,6 +172,14 @@ class Listing:
         """The models with the latest's layout; a table's can change as members agree on it."""
         latest = self.latest
         return [model for model in self.models if latest and model.layout == latest.layout]
+
+
+def with_newest_score(model: Listed, checkpoint: Listed | None) -> Listed:
+    """Give the best model the score that its node has last measured, which a checkpoint holds."""
+    baseline = checkpoint.provenance.baseline if checkpoint else None
+    if baseline is None or model.reason != BEST or baseline.at != model.provenance.at:
+        return model
+    return replace(model, provenance=replace(model.provenance, score=baseline.score))
 
 
 def model_id(provenance: Provenance) -> str:

@@ -56,6 +56,7 @@ class Score:
         has_all_classes: the test data hold every class in a fair share, so they show forgetting.
         is_private: it must not leave the device, nor decide anything that does.
         age: of the weights that were measured, unless `is_exact`; p2pfl 0.6 did not store it.
+        test_set: tells the versions of the node's test data apart; 0 if not known, as in a loop.
     """
 
     accuracy: float | None
@@ -65,6 +66,7 @@ class Score:
     has_all_classes: bool = False
     is_private: bool = False
     age: int | None = None
+    test_set: float = 0.0
 
     def __str__(self) -> str:
         text = f"loss {self.loss:.3g}" if self.accuracy is None else f"accuracy {self.accuracy:.3f}"
@@ -75,6 +77,8 @@ class Score:
 
     def is_comparable(self, other: Score) -> bool:
         """Whether both are the same figure on, as far as is known, the same test data."""
+        if self.test_set and other.test_set and self.test_set != other.test_set:
+            return False
         return self.samples == other.samples and (self.accuracy is None) == (other.accuracy is None)
 
     def beats(self, other: Score) -> bool:
@@ -82,6 +86,31 @@ class Score:
         if self.accuracy is not None and other.accuracy not in (None, self.accuracy):
             return self.accuracy > (other.accuracy or 0.0)
         return self.loss is not None and other.loss is not None and self.loss < other.loss
+
+
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """The best model as a checkpoint knows it, from which a fall of the score is measured.
+
+    Attributes:
+        at: that of the model's provenance.
+        score: on the newest test data. It replaces the one in the model's file.
+        chosen_with: its score when it became the best.
+        narrow_accuracy: goes with `score`, as in `Evaluation`.
+        peaks: the best medians of the score and of the narrow accuracy, on the same rows.
+        has_fallen: the score has fallen since the model was chosen, and nothing has been restored.
+        warning: about a fall that still lasts.
+        present: the score of the node's present model, when it was last compared.
+    """
+
+    at: float
+    score: Score
+    chosen_with: Score
+    narrow_accuracy: float | None = None
+    peaks: tuple[float, float] | None = None
+    has_fallen: bool = False
+    warning: str = ""
+    present: Score | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +222,7 @@ class Provenance:
         members: in such a checkpoint, the record of `results/rules/members.py`.
         teacher, kept_classes: there too, the id of a kept model, and the classes that it teaches.
         retirements, excluded: those that the record had, and the ids for which it did not wait.
+        baseline: in a checkpoint; never sent.
     """
 
     at: float
@@ -219,6 +249,7 @@ class Provenance:
     kept_classes: tuple[int, ...] = ()
     retirements: tuple[Retirement, ...] = ()
     excluded: tuple[str, ...] = ()
+    baseline: Baseline | None = None
 
     @property
     def retired(self) -> list[str]:

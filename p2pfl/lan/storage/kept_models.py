@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from threading import Lock
 
-from p2pfl.core.results.listing import Listed, Listing, model_id
+from p2pfl.core.results.listing import Listed, Listing, model_id, with_newest_score
 from p2pfl.core.results.provenance import (
     BEST,
     LATEST,
@@ -66,7 +66,7 @@ def list_models(state_dir: Path) -> Listing:
 
     latest = listed(state_dir / NEWEST) or listed(state_dir / PREVIOUS)
     kept = map(listed, sorted((state_dir / MODELS).glob("[!.]*.safetensors")))
-    models = [model for model in (latest, *kept) if model is not None]
+    models = [with_newest_score(model, latest) for model in (latest, *kept) if model is not None]
     return Listing(sorted(models, key=lambda model: -model.provenance.at), damaged)
 
 
@@ -139,9 +139,11 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
             f"{state_dir} has no model '{choice}': {why}; `p2pfl models {state_dir}` lists all"
         )
     try:
-        return _chosen(read(Path(model.path), training=False), name)
+        found = _chosen(read(Path(model.path), training=False), name)
     except StateError as error:
         raise StateError(f"{error}; `p2pfl models {state_dir}` lists others for --model") from None
+    provenance = replace(found.saved.provenance, score=model.provenance.score)
+    return replace(found, saved=replace(found.saved, provenance=provenance))
 
 
 def _chosen(found: CheckpointFile, name: str) -> CheckpointFile:

@@ -13,8 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pfl.core.generations import age_of, generation_of, steps_of
-from p2pfl.core.results.listing import Listing, model_id
-from p2pfl.core.results.provenance import HISTORY, MEAN, decode_seal
+from p2pfl.core.results.listing import Listing
+from p2pfl.core.results.provenance import HISTORY, MEAN, Provenance, decode_seal
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.storage.checkpoint_file import (
@@ -38,11 +38,11 @@ _CONVERTIBLE = ("table-spec", "scaling")
 """A node converts a checkpoint with one of these facts to the spec that its swarm has now."""
 
 
-def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, str | None]:
+def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, Provenance | None]:
     """Replace the checkpoint by a model of this name or id; the optimizer starts anew.
 
     Returns:
-        The model, and the id under which the replaced checkpoint is kept, if there was one.
+        The model, and the provenance of the replaced one, which stays in the history.
 
     Raises:
         ConfigError: there is no such model, or private test data picked it.
@@ -72,7 +72,7 @@ def restore(state_dir: Path, choice: str) -> tuple[CheckpointFile, str | None]:
         raise StateError(f"cannot restore in {state_dir}: {error.strerror}") from None
 
 
-def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
+def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> Provenance | None:
     listing = list_models(state_dir)
     steps = max(steps_of(chosen.saved.age), 1)
     age = min(age_of(_next_generation(listing), steps), AGE_MAX)
@@ -82,20 +82,25 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> str | None:
     )
     provenance = replace(provenance, teacher="")  # it may be as spoilt as what is replaced
     saved = replace(chosen.saved, age=age, provenance=provenance, is_last=True)
-    kept_id = None
+    replaced = None
     with suppress(StateError):  # a damaged checkpoint is a reason to restore
         if newest(state_dir, training=False) is not None:
             latest = choose_model(state_dir, MEAN)
-            kept_id = model_id(latest.saved.provenance)
+            replaced = latest.saved.provenance
             keep_copy(state_dir, latest, latest.saved, HISTORY)
             own = latest.saved
             saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
             members, retirements = own.provenance.members, own.provenance.retirements
             provenance = replace(provenance, members=members, retirements=retirements)
+            if baseline := replaced.baseline:
+                # the checkpoint's own score is older if it has just lost its estimate of the mean
+                replaced = replace(replaced, score=baseline.present or replaced.score)
+                baseline = replace(baseline, has_fallen=False, warning="", present=None)
+            provenance = replace(provenance, baseline=baseline)
             saved = replace(saved, provenance=provenance)
     with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:
         chosen.write_as(file, saved, {})
-    return kept_id
+    return replaced
 
 
 def _next_generation(listing: Listing) -> int:

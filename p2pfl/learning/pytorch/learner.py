@@ -404,6 +404,16 @@ class TorchLearner(Learner):
         with self._computing:
             return self._device.run(self._evaluate, weights)
 
+    def evaluate_kept(self, weights: Vector, state: State) -> Evaluation:
+        """Measure an earlier model with the private values in its `state`."""
+
+        def evaluate() -> Evaluation:
+            with self._weights.using_private(state):
+                return self._evaluate(weights)
+
+        with self._computing:
+            return self._device.run(evaluate)
+
     def _evaluate(self, weights: Vector) -> Evaluation:
         self._load(weights)
         return self._evaluator.evaluate(lambda: self._test.epoch(self._test_rows))

@@ -245,6 +245,18 @@ class ModuleWeights:
             self.write(shared)
             self._local.restore(local)
 
+    @contextmanager
+    def using_private(self, state: State) -> Iterator[None]:
+        """Give the model the private values of a `state` for the length of the block."""
+        with unmerged(self._adapters):
+            own = self._local.state()
+            self._local.restore(state)
+        try:
+            yield
+        finally:
+            with unmerged(self._adapters):
+                self._local.restore(own)
+
     def on_shown(self) -> None:
         """Take note of the values that do not train, once another model stands in for the own."""
         self._frozen_later = [name for name in self._trained if not self[name].requires_grad]

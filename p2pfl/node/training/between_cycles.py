@@ -9,6 +9,7 @@ import asyncio
 import logging
 import math
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig
@@ -22,7 +23,7 @@ from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.work import copy_of, frozen_copy
-from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch
+from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, State
 from p2pfl.support.pages import page_out
 
 if TYPE_CHECKING:
@@ -123,6 +124,7 @@ class BetweenCycles:
             )
         of_kept = None
         if keeper is not None:
+            await keeper.score_best(found, self._measure)
             keeper.on_evaluation(name, found, age, weights.view)
             of_kept = await keeper.score_kept(self._measure)
         self.progress.record_evaluation(*(of_kept or (found, age, name)))
@@ -136,9 +138,13 @@ class BetweenCycles:
             if keeper is not None:
                 keeper.on_evaluation(LATEST, found, age)
 
-    async def _measure(self, weights: Vector) -> Evaluation | None:
+    async def _measure(self, weights: Vector, own: State | None = None) -> Evaluation | None:
+        """Evaluate weights; `own` is the learner's state that was kept with earlier ones."""
+        evaluate = self.learner.evaluate
+        if own is not None and self.learner.has_private:
+            evaluate = partial(self.learner.evaluate_kept, state=own)
         try:
-            found = await self.executor(self.learner.evaluate, read_only(weights))
+            found = await self.executor(evaluate, read_only(weights))
         except (LearnerError, TaskError) as error:
             self._fault_once("evaluation", str(error))
             return None

@@ -1,7 +1,7 @@
 """Detects a lasting fall of a node's score, and a node whose accuracy stays at chance.
 
 Single evaluations are noisy, so only the median of a window counts. A fall is measured from the
-best such median since the node started.
+best such median. When the test rows change, all figures move as the best model's score does.
 
 A model that learns the classes of other sites has more wrong answers to choose from, so it loses
 some accuracy here. That is no fall while it tells this site's classes apart as well as before.
@@ -13,9 +13,10 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Iterable
+from dataclasses import replace
 
 from p2pfl.core.events import CHANCE, FALL
-from p2pfl.core.results.provenance import Score
+from p2pfl.core.results.provenance import Baseline, Score
 from p2pfl.results.rules.members import Change
 from p2pfl.support.units import duration_text, list_text
 
@@ -23,6 +24,8 @@ _WINDOW_S = 8.0
 _WINDOW_SCORES = 3
 _FALL_ACCURACY = 0.03
 _FALL_LOSS_SHARE = 0.25
+_FALL_LOSS = 0.05
+"""A loss near 0 jumps by large shares. For small quantities, it is in units of their variance."""
 _KEPT_SHARE_MIN = 0.5
 """Of the best accuracy; with less, other sites' classes have crowded out those of this one."""
 _CHANCE_S = 20.0
@@ -34,8 +37,22 @@ _SAME_TIME_S = 10.0
 _NAMED = 5
 
 
+def figure_of(score: Score) -> float:
+    """Return the figure that should grow: the accuracy, or else the negative loss."""
+    return -(score.loss or 0.0) if score.accuracy is None else score.accuracy
+
+
+def noise_of(score: Score) -> float:
+    """Return about two standard errors of that figure; 0 if the number of rows is not known."""
+    figure = figure_of(score)
+    variance = figure**2 if score.accuracy is None else max(figure * (1 - figure), 0.05)
+    return 2 * math.sqrt(variance / score.samples) if score.samples else 0.0
+
+
 class ScoreWatch:
-    """Judges the evaluations of one node.
+    """Judges the evaluations of one node, which are of the same rows unless `move` is called.
+
+    Each `narrow` argument is an `Evaluation.narrow_accuracy`.
 
     Attributes:
         warnings: a sentence for each of `FALL` and `CHANCE`, while it holds.
@@ -43,13 +60,61 @@ class ScoreWatch:
 
     def __init__(self) -> None:
         self.warnings: dict[str, str] = {}
-        self._previous: Score | None = None
-        self._window: deque[tuple[float, float]] = deque()  # time, and a figure that should grow
-        self._narrow: deque[float] = deque()  # for each entry of the window
+        self._window: deque[tuple[float, float, float]] = deque()  # time, figure, narrow figure
         self._peak = self._narrow_peak = -math.inf
         self._good_at = 0.0
         self._fell_at: float | None = None
         self._at_chance_since: float | None = None
+
+    @property
+    def is_about_to_warn(self) -> bool:
+        """Whether the score is down, and has not been so for long enough."""
+        return self._fell_at is not None and FALL not in self.warnings
+
+    @property
+    def peaks(self) -> tuple[float, float] | None:
+        """See `Baseline`; None until there are enough scores."""
+        return None if self._peak == -math.inf else (self._peak, self._narrow_peak)
+
+    def resume(self, best: Score, saved: Baseline | None) -> None:
+        """Continue after a restart, on the rows of the best model's score.
+
+        That score is one lucky evaluation. If the usual one was not saved, as by p2pfl 0.14, it is
+        taken to be lower by the smallest fall.
+        """
+        if saved is None or saved.peaks is None:
+            self._peak = self._narrow_peak = figure_of(best) - least_fall(best)
+        else:
+            self._peak, self._narrow_peak = saved.peaks
+            self.warnings |= {FALL: saved.warning} if saved.warning else {}
+
+    def move(
+        self, before: Score, now: Score, narrow_before: float | None, narrow_now: float | None
+    ) -> None:
+        """Carry all figures over to other rows, given the best model's old and new score.
+
+        A lead over that model is not carried, since it may be owed to the old rows.
+        """
+        if _kind_differs(before, now):
+            self.warnings.clear()
+            self.forget_window()
+            self._peak = self._narrow_peak = -math.inf
+            return
+        old, new = _figures(before, narrow_before), _figures(now, narrow_now)
+
+        def moved(figure: float, place: int) -> float:
+            figure = min(figure, old[place])
+            if now.accuracy is None and max(old[place], new[place]) < 0:
+                return figure * new[place] / old[place]  # a loss has no fixed scale
+            return figure + new[place] - old[place]
+
+        self._peak, self._narrow_peak = moved(self._peak, 0), moved(self._narrow_peak, 1)
+        self._window = deque((at, moved(a, 0), moved(b, 1)) for at, a, b in self._window)
+
+    def forget_window(self) -> None:
+        """Drop the recent scores, since it is not known which rows they are of."""
+        self._window.clear()
+        self._fell_at = None
 
     def record(
         self,
@@ -58,7 +123,8 @@ class ScoreWatch:
         age: int,
         changes: Iterable[Change],
         now: float,
-        narrow_accuracy: float | None = None,
+        narrow: float | None = None,
+        r2: float | None = None,
     ) -> None:
         """Take an evaluation.
 
@@ -66,32 +132,29 @@ class ScoreWatch:
             chance: the accuracy of always answering the commonest class, if known.
             age: of the model.
             changes: who joined and left, oldest first.
-            narrow_accuracy: as in `Evaluation`.
+            r2: the share of the targets' variance that a regression explains.
         """
-        if self._previous is not None and not score.is_comparable(self._previous):
-            self._window.clear()
-            self._narrow.clear()
-            self._peak = self._narrow_peak = -math.inf
-            self.warnings.clear()
-        self._previous = score
         window = self._window
-        window.append((now, -(score.loss or 0.0) if score.accuracy is None else score.accuracy))
-        self._narrow.append(window[-1][1] if narrow_accuracy is None else narrow_accuracy)
+        window.append((now, *_figures(score, narrow)))
         while len(window) > _WINDOW_SCORES and now - window[1][0] >= _WINDOW_S:
             window.popleft()
-            self._narrow.popleft()
-        if len(window) >= _WINDOW_SCORES:
-            level = statistics.median(figure for _, figure in window)
-            self._judge_fall(score, level, changes, now)
-            if score.accuracy is not None and chance is not None and chance < 1:
-                self._judge_chance(level, chance, age, changes, now)
+        if len(window) < _WINDOW_SCORES:
+            return
+        level = statistics.median(figure for _, figure, _ in window)
+        self._peak = max(self._peak, level)
+        if score.accuracy is None:
+            peak = replace(score, loss=-self._peak)
+        else:
+            peak = replace(score, accuracy=self._peak)
+        margin = least_fall(peak, _variance(score, r2))
+        self._judge_fall(score, level, margin, changes, now)
+        if score.accuracy is not None and chance is not None and chance < 1:
+            self._judge_chance(level, chance, age, changes, now)
 
     def _judge_fall(
-        self, score: Score, level: float, changes: Iterable[Change], now: float
+        self, score: Score, level: float, margin: float, changes: Iterable[Change], now: float
     ) -> None:
-        self._peak = max(self._peak, level)
-        margin = self._margin(score)
-        narrow = statistics.median(self._narrow)
+        narrow = statistics.median(figure for _, _, figure in self._window)
         self._narrow_peak = max(self._narrow_peak, narrow)
         fall = self._peak - level
         if score.accuracy is not None and level >= _KEPT_SHARE_MIN * self._peak:
@@ -112,13 +175,6 @@ class ScoreWatch:
             who = _suspects(changes, self._good_at, self._fell_at, now)
             self.warnings[FALL] = f"{what}; {who}; `p2pfl models` lists earlier models"
 
-    def _margin(self, score: Score) -> float:
-        if score.accuracy is None:
-            return max(_FALL_LOSS_SHARE * abs(self._peak), 0.05)
-        variance = max(self._peak * (1 - self._peak), 0.05)
-        noise = 2 * math.sqrt(variance / score.samples) if score.samples else 0.0
-        return max(_FALL_ACCURACY, noise)
-
     def _judge_chance(
         self, level: float, chance: float, age: int, changes: Iterable[Change], now: float
     ) -> None:
@@ -135,6 +191,27 @@ class ScoreWatch:
                 f"{_suspects(changes, since, since + _WINDOW_S, now)}; check that labels and "
                 "preprocessing are those of the other nodes, and the learning rate"
             )
+
+
+def _figures(score: Score, narrow: float | None) -> tuple[float, float]:
+    return figure_of(score), figure_of(score) if narrow is None else narrow
+
+
+def _kind_differs(one: Score, other: Score) -> bool:
+    return (one.accuracy is None) != (other.accuracy is None)
+
+
+def _variance(score: Score, r2: float | None) -> float:
+    """That of a regression's targets, in units of a loss that is the squared error; else 1."""
+    return abs(score.loss or 0.0) / (1 - r2) if r2 is not None and r2 < 1 else 1.0
+
+
+def least_fall(peak: Score, variance: float = 0.0) -> float:
+    """Return by how much a figure has to drop from this score to count as a fall."""
+    if peak.accuracy is not None:
+        return max(_FALL_ACCURACY, noise_of(peak))
+    least = _FALL_LOSS * min(variance, 1.0)
+    return max(_FALL_LOSS_SHARE * abs(figure_of(peak)), least, noise_of(peak))
 
 
 def _suspects(changes: Iterable[Change], good_at: float, bad_at: float, now: float) -> str:

@@ -27,7 +27,7 @@ from p2pfl.learning.data.batches import Batches, swarm_seed
 from p2pfl.learning.numpy_learner import Floats, Views
 from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.validation import checked_update
-from p2pfl.ports import MODEL, Evaluation, Learner, State, Teacher, Update, pack_json
+from p2pfl.ports import MODEL, Evaluation, Learner, Reloaded, State, Teacher, Update, pack_json
 from p2pfl.products.tables.cells.editions import Rule
 from p2pfl.products.tables.columns.table import Numbers, Table
 from p2pfl.products.tables.model import scores
@@ -188,6 +188,7 @@ class TableLearner(Learner):
             # it may quote a cell or a file's name, and faults are public
             log.warning("%s; the data are read again at their next change or at a restart", error)
             raise TaskError("the changed data cannot be used; this node's log says why") from None
+        self.reloaded = Reloaded(has_new_test=bool(change))
         return change
 
     def train_on(self, rows: NDArray[np.intp]) -> None:
