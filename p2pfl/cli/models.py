@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from p2pfl.core.results.provenance import Provenance, Sealed
     from p2pfl.lan.storage.checkpoint_file import CheckpointFile
 
+_OTHER_ROWS = " *"
+
 
 def saved_node_argument(
     name: str, metavar: str = "NAME|STATE_DIR", *, must_run: bool = False
@@ -83,6 +85,8 @@ def models(state_dir: Path, as_json: bool) -> None:
         return
     for line in table_lines([row for model in listing.models for row in _rows(model, listing)]):
         echo(line)
+    if any(_is_of_other_rows(model, listing) for model in listing.models):
+        echo(f"{_OTHER_ROWS.strip()} on other test data than 'best', so not to be compared with it")
     for name, model in listing.results().items():
         if model.provenance.sealed and (shortfall := model.provenance.sealed.shortfall):
             echo(one_line(f"the result of {name} is partial, as {shortfall}"))
@@ -154,9 +158,15 @@ def _row(model: Listed, names: list[str], listing: Listing) -> dict[str, str]:
         "run": str(provenance.run),
         "time": f"{datetime.fromtimestamp(provenance.date, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
         "age": f"{steps_of(provenance.age):,}",
-        "score here": _score_text(provenance),
+        "score here": _score_text(provenance) + _OTHER_ROWS * _is_of_other_rows(model, listing),
         "trained by": _trained_by(provenance),
     }
+
+
+def _is_of_other_rows(model: Listed, listing: Listing) -> bool:
+    """Whether its score may be of other test data than that of the best model."""
+    score, newest = model.provenance.score, listing.best and listing.best.provenance.score
+    return bool(score and newest and newest.test_set and score.test_set != newest.test_set)
 
 
 def _score_text(provenance: Provenance) -> str:

@@ -17,7 +17,7 @@ from p2pfl.learning.task import build_learner
 from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.node.status import describe
 from p2pfl.ports import Evaluation
-from tests.cli.commands import json_output, output, p2pfl
+from tests.cli.commands import json_output, output, p2pfl, refusal
 from tests.node.swarm import virtual
 from tests.products.tables.made_up import patients
 from tests.results.runs import Run
@@ -200,6 +200,25 @@ async def test_a_start_without_test_data_has_no_alarm_and_loses_nothing(swarm, t
 
 
 @virtual
+async def test_a_fall_on_private_rows_outlasts_a_restart_only_in_the_log(
+    swarm, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", True)
+    device = Device(swarm, tmp_path, test=sliding).start()
+    await device.spoil()
+    await device.stop()
+    device.start()
+    await asyncio.sleep(2)
+    assert "before the restart, the accuracy has fallen" in caplog.text
+    assert (describe(device.node)["warnings"], device.alarms) == ([], [])
+    await device.stop()
+    output("export", device.directory, tmp_path / "out.safetensors")
+    assert b"accuracy" not in (tmp_path / "out.safetensors").read_bytes()
+    assert "picked by this node's private" in refusal("restore", device.directory, "best")
+    assert "restore an earlier one instead" in output("restore", device.directory, "latest")
+
+
+@virtual
 async def test_a_damaged_best_model_is_chosen_anew(swarm, tmp_path, caplog):
     device = Device(swarm, tmp_path).start()
     await asyncio.sleep(3)
@@ -219,6 +238,8 @@ async def test_restoring_a_later_model_than_the_best_gets_a_warning(swarm, tmp_p
     await device.spoil()
     await device.stop()
     later = next(one for one in list_models(device.directory).models if one.reason == "history")
+    lines = output("models", device.directory).splitlines()
+    assert [" *" in line for line in lines if later.id in line or " best " in line] == [True, False]
     said = p2pfl("restore", device.directory, later.id)
     assert "so do not compare them" in said.stdout
     assert "may be spoilt: it is later than model 'best'" in said.stderr

@@ -316,6 +316,8 @@ def choose(
     """Say which of a run's models is the result; all ask through `Listing.choose`."""
     if sealed is not None and _is_current(sealed, latest, shared):
         return Choice(SEALED, "the sites have signed it", sealed)
+    if shared is not None and generation_of(shared.age) < generation_of(latest.age):
+        shared = None  # a member has restored another model in its place
     if shared is None or latest.is_churning or supersedes(latest, shared):
         if latest.has_mean:
             return Choice(MEAN, "it is the swarm's present model", latest)

@@ -7,6 +7,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
+from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.results.provenance import Provenance, Score, Sealed
 from p2pfl.errors import StateError
@@ -32,7 +33,7 @@ class Disk:
         )
 
     def add(self, reason, age, accuracy=None, apart=0):
-        self.now = float(age)
+        self.now = float(steps_of(age) + 1000 * generation_of(age))
         score = None if accuracy is None else Score(accuracy, 1.0, 100)
         provenance = Provenance(self.now, age, BOTH, apart, score)
         saved = Checkpoint(
@@ -142,6 +143,21 @@ def test_restore_can_be_undone(state):
     assert choose_model(state).saved.weights[0] == 300
     output("restore", state, undo)
     assert Disk(state).checkpoints.load().weights[0] == 500
+
+
+def test_a_peer_that_has_taken_over_a_restored_model_does_not_export_the_replaced_one(state):
+    Disk(state).add("latest", age_of(1, 300), 0.95, apart=100)
+    assert list_models(state).default == "latest"
+
+
+def test_restore_doubts_a_best_model_that_0_14_may_have_chosen_anew(state):
+    assert "may be spoilt" not in output("restore", state, "best")
+    disk = Disk(state)
+    disk.add("best", 600, 0.6)
+    disk.add("latest", 700, 0.59)
+    said = output("restore", state, "best")
+    assert "not known to be of the same rows" in said
+    assert "may be spoilt: a loop, and p2pfl up to 0.14, choose it anew" in said
 
 
 def test_restore_mends_a_damaged_checkpoint(state):
