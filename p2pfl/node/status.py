@@ -6,7 +6,6 @@ names are only labels. If `status.enabled` is off, no status is sent or stored.
 
 from __future__ import annotations
 
-import json
 import math
 from collections.abc import Callable, Mapping
 from itertools import islice
@@ -20,7 +19,7 @@ from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
 from p2pfl.node import member_status, weighting
 from p2pfl.ports import Evaluation
-from p2pfl.support.text import LINE_MAX, one_line
+from p2pfl.support.text import LINE_MAX, first_figures, one_line
 from p2pfl.support.units import list_text, size_text
 
 if TYPE_CHECKING:
@@ -32,8 +31,6 @@ _OVERDUE_S, _OVERDUE_CYCLES = 30.0, 10
 """A node that has contributed nothing for both of these does not count as training."""
 _METRICS_BYTES = 1 << 18
 """Of JSON, for each of two models. The commands of p2pfl 0.14 read no status above 1 MiB."""
-_METRIC_BYTES = 26
-"""The most that a number and its punctuation add to a name."""
 _METRICS_IN_TEXT, _WARNINGS_MAX = 20, 100
 
 
@@ -79,17 +76,6 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     figures |= {"test loss": found.loss} if has_loss else {}
     text = "  ".join(f"{name} {value:.3g}" for name, value in figures.items())
     return one_line(f"{text}  and {more:,} more" if more else text)
-
-
-def _first_metrics(found: Evaluated | Evaluation | None) -> dict[str, float]:
-    """Return as many of an evaluation's metrics as a status has room for."""
-    metrics, room = {}, _METRICS_BYTES
-    for name, value in found.metrics.items() if found else ():
-        room -= len(json.dumps(name)) + _METRIC_BYTES
-        if room < 0:
-            break
-        metrics[name] = value
-    return metrics
 
 
 def _first_warnings(warnings: list[str]) -> list[str]:
@@ -167,7 +153,7 @@ def describe(node: Components) -> dict[str, Any]:
     # Members can read this status, and a single private record may cause a refusal.
     refusal = "" if node.config.privacy.is_on else node.progress.refused_reload
     idle_stage = "data_share" if node.masses.are_in_force else None
-    metrics = _first_metrics(measured)
+    metrics = first_figures(measured.metrics, _METRICS_BYTES) if measured else {}
     left_out = len(measured.metrics) - len(metrics) if measured else 0
     warnings = [
         *of_score.values(),
@@ -183,7 +169,7 @@ def describe(node: Components) -> dict[str, Any]:
     ]
     if left_out:
         kept = f"the status has only the first {len(metrics):,} metrics"
-        warnings.insert(0, f"{kept}, and leaves out {left_out:,}; the journal has all")
+        warnings.insert(0, f"{kept}, and leaves out {left_out:,}; the journal has more")
     return {
         **read_fields(node),
         "node": node.id,
@@ -201,7 +187,7 @@ def describe(node: Components) -> dict[str, Any]:
         "metrics": metrics,
         "metrics_left_out": left_out,
         "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
-        "own_metrics": _first_metrics(own),
+        "own_metrics": first_figures(own.metrics, _METRICS_BYTES) if own else {},
         "own_test_loss": own.loss if own and math.isfinite(own.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},

@@ -15,6 +15,9 @@ from typing import Any
 LINE_MAX = 2000
 """Characters of an error or a log line: some show what they found, which may be a whole file."""
 
+_FIGURE_BYTES = 28
+"""The most that a number and its punctuation add to a name in JSON."""
+
 SPELL_OUT = "p2pfl.spell_out"
 """The `errors` of an output whose encoding may lack characters, as Windows's code pages do.
 
@@ -58,6 +61,17 @@ def nfc(text: str) -> str:
     macOS, and files that come from there, write 'ü' as two characters.
     """
     return unicodedata.normalize("NFC", text)
+
+
+def first_figures(figures: Mapping[str, float], nbytes: int) -> dict[str, float]:
+    """Return as many of the first figures as are sure to fit into so many bytes of JSON."""
+    kept = {}
+    for name, value in figures.items():
+        nbytes -= len(json.dumps(name)) + _FIGURE_BYTES
+        if nbytes < 0:
+            break
+        kept[name] = value
+    return kept
 
 
 def json_text(value: Any) -> str:

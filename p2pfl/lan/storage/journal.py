@@ -41,6 +41,7 @@ from p2pfl.core.events import Event, Fault
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan import addresses
 from p2pfl.support.system import make_file
+from p2pfl.support.text import first_figures
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +60,7 @@ _TRANSIENT = frozenset(
 )
 _SCHEMA_OF_0_1 = 1
 _READABLE = (0, _SCHEMA_OF_0_1, SCHEMA)  # 0 while a node is creating the file
+_ROW_BYTES = 1024  # besides its metrics
 _INT_MAX = 2**63 - 1
 _SQL = {float: "REAL", int: "INTEGER", bool: "INTEGER"}
 
@@ -289,7 +291,10 @@ def _to_sql(value: Any) -> Any:
     if isinstance(value, int):
         return max(-_INT_MAX, min(int(value), _INT_MAX))
     if isinstance(value, Mapping):
-        return json.dumps({str(k): v for k, v in value.items()}, default=_to_sql)
+        # a longer row could not be read again
+        kept = first_figures({str(k): v for k, v in value.items()}, CELL_BYTES - _ROW_BYTES)
+        left_out = {"metrics_left_out": len(value) - len(kept)} if len(kept) < len(value) else {}
+        return json.dumps(kept | left_out, default=_to_sql)
     # text from a peer may contain lone surrogates
     return str(value).encode(errors="replace").decode()
 

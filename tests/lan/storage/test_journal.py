@@ -375,3 +375,12 @@ def test_a_small_journal_of_a_stranger_cannot_cost_endless_time_or_memory(
         db.execute(change)
     with pytest.raises(StateError, match=message):
         read(path, "fault")
+
+
+def test_an_evaluation_with_very_many_metrics_can_be_read_and_counts_those_left_out(tmp_path):
+    metrics = {f"recall of class {number}": -1 / 3e100 for number in range(30_000)}
+    journal = SqliteJournal(tmp_path / "journal.sqlite")
+    journal.record(Evaluated(0.0, 1, 1, 1.0, 0.5, 10, metrics))
+    journal.close()
+    (found,) = events(tmp_path / "journal.sqlite", Evaluated)
+    assert len(found.metrics) - 1 + found.metrics["metrics_left_out"] == 30_000
