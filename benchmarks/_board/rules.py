@@ -18,6 +18,8 @@ test shows the fault that each prevents. Three of them have no switch.
 - `link-load`: busy machines would compress on a fast link, which makes them busier
   (tests/core/links/test_cpu_load.py).
 
+`calls` and `after-call` save bytes rather than gain accuracy, as in the case `script-joined`.
+
 The simulator has no CPU time, so judge a rule that depends on it by
 `two_machines.py p2pfl --without RULE`.
 """
