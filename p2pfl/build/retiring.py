@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.membership.naming import find_member
+from p2pfl.core.results.provenance import UNKNOWN
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import kind_of, parse_node
 from p2pfl.lan.storage.kept_models import list_models
+from p2pfl.support.text import nfc, one_line
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
+
+log = logging.getLogger(__name__)
 
 
 async def retire(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
@@ -36,6 +42,13 @@ async def retire(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
         raise ConfigError(
             "only gossip retires members; a run by epochs or a lockstep has its own wait for an "
             "absent one, which wait_minutes sets"
+        )
+    peers = node.peers
+    sealing = [peers.peer(n).name for n in peers.trainers() if peers.supports(n, Capability.SEALS)]
+    if node.sealer is None and sealing:
+        raise ConfigError(
+            "this node takes no part in sealing, so it may neither finish nor retire; run the "
+            f"command at {one_line(min(sealing))}"
         )
     retired = await absences.retiring.retire(word)
     await node.prepare_export()
@@ -64,16 +77,26 @@ def _denied_id(word: str, state_dir: Path) -> str:
         if kind_of(word) is not None:  # a secret, which no message may repeat
             raise
         try:
-            return find_member(word, _saved_names(state_dir))
+            return find_member(word, _saved_names(state_dir, word))
         except ConfigError as unknown:
             raise ConfigError(f"--deny: {unknown}, and {error}") from None
 
 
-def _saved_names(state_dir: Path) -> dict[str, str]:
+def _saved_names(state_dir: Path, word: str) -> dict[str, str]:
+    """Return the names by id; a name that was denied does not pass to the device's successor."""
     latest = list_models(state_dir).latest if state_dir.is_dir() else None
-    if latest is None:
-        return {}
-    saved = latest.provenance
+    saved = latest.provenance if latest else UNKNOWN
     names = {one.node: one.name for one in saved.retirements}
     names |= {**saved.contributors, **saved.trained_by}
-    return names | {one.node: one.name for one in saved.members}
+    names |= {one.node: one.name for one in saved.members}
+    namesakes = {node for node, name in names.items() if nfc(name) == nfc(word)}
+    if len(namesakes) > 1 and len(excluded := namesakes.intersection(saved.excluded)) == 1:
+        (node,) = excluded
+        log.warning(
+            "--deny %s is taken as node %s, which was denied or retired before; to deny another "
+            "of that name, give its id",
+            one_line(word),
+            node[:8],
+        )
+        return {node: names[node]}
+    return names

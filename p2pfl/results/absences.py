@@ -102,13 +102,15 @@ class Absences:
         """Tell what has changed, and repeat it now and then in case that was lost."""
         node, record, now = self._node, self._record, self._node.clock()
         found = self.retiring.extensions_for(peer) if record.retirements else {}
-        if not (self._tells and self._levels and node.peers.supports(peer, Capability.ABSENCES)):
+        data = bytes([node.throttle.is_paused]) + self._levels if self._tells else b""
+        has_news = len(data) > 1 or (record.away and node.config.tells_of_absences)
+        if not (has_news and node.peers.supports(peer, Capability.ABSENCES)):
             return found
-        data = bytes([node.throttle.is_paused]) + self._levels
         news = data, node.peers.incarnation_of(peer), peer in record.here
         sent, due, untold = self._sent.get(peer, (None, -math.inf, []))
         if news != sent or now >= due:
-            found[_CLASSES], untold = data, untold or list(self._kept)
+            found |= {_CLASSES: data} if len(data) > 1 else {}
+            untold = untold or sorted(record.away)
             put_bounded(
                 self._sent, peer, (news, now + _REPEAT_S, untold), node.config.limits.max_peers
             )
@@ -120,7 +122,8 @@ class Absences:
 
     def _absent(self, node: str, now: float) -> _Absent:
         one = self._record.known[node]
-        return _Absent(node, one.name, now - one.trained_at, max(int(one.date), 0), one.stated)
+        stated = one.stated if self._tells else b""
+        return _Absent(node, one.name, now - one.trained_at, max(int(one.date), 0), stated)
 
     def on_packet(self, packet: Packet) -> None:
         """Enter what a member states of itself, and of those who are away."""
@@ -193,6 +196,8 @@ class Absences:
         self._protected = {one for one, has in away.items() if has.any() and kept[has].all()}
         if self._node.layout.trained_size < self._node.layout.size:
             self._protected = set()  # running statistics shift to the data of those who stay
+        if self._protected and not all(self._record.known[n].stated for n in self._record.present):
+            self._protected = set()  # a member that states no classes may keep none either
         of_each = {one: kept & has if has.any() else kept for one, has in away.items()}
         self._kept = {
             one: np.flatnonzero(has).tolist() for one, has in of_each.items() if has.any()

@@ -3,6 +3,7 @@
 The record (`rules/members.py`) holds a `Retirement` for each member that was ever retired. Of two
 for one member, the higher version wins. Whoever hears from a retired member marks that version as
 returned, which wins over it. So a node that slept through the return cannot retire it again.
+A return that no such node has heard does not count.
 
 The extension `retired` has a digest of the sender's retirements. Until the recipient has stated the
 same digest, it also has some of them, in turn. A swarm without retirements sends nothing.

@@ -19,6 +19,7 @@ import math
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
+from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -108,7 +109,10 @@ class SharedModel:
         last = model.provenance.contributors if model else {}
         limit = node.config.limits.max_peers
         self.record = MemberRecord(node.id, node.peers, node.trust.is_banned, limit, clock())
-        self.record.restore(saved.provenance, node.layout.digest, clock())
+        # a table's layout changes with its columns, which leaves the counts of its classes valid
+        classes = node.layout.facts.get("classes", "").encode()
+        self._classes = blake2b(classes or node.layout.digest.encode(), digest_size=8).hexdigest()
+        self.record.restore(saved.provenance, (self._classes, node.layout.digest), clock())
         self.contributors = Contributors(self.record, last)
         before = saved.provenance
         score = before.score and replace(before.score, is_exact=False)
@@ -412,7 +416,7 @@ class SharedModel:
         model = self._teacher or self._confirmed
         return replace(
             checkpoint,
-            members=self.record.saved(self._node.layout.digest, self._clock()),
+            members=self.record.saved(self._classes, self._clock()),
             teacher=model_id(model.provenance) if model else "",
             kept_classes=self.kept_classes,
         )

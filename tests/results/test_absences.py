@@ -3,6 +3,7 @@
 import asyncio
 from types import SimpleNamespace
 
+import msgpack
 import numpy as np
 import pytest
 
@@ -27,7 +28,8 @@ MODEL = MLP(3, 3)
 
 
 class OwnLoss(MLP):
-    pass
+    def gradient(self, *arguments, **options):
+        return super().gradient(*arguments, **options)
 
 
 def learner_of(model, train):
@@ -213,11 +215,11 @@ def test_without_a_cure_the_status_and_an_event_name_the_member_once_new_data_ar
     ("keys", "told", "classes"),
     [
         ({}, {"classes", "time", "away"}, [2]),
-        ({"train": {"keep_classes": False}}, {"time"}, []),
-        ({"train": {"weighting": "equal"}}, {"time"}, [2]),
+        ({"train": {"keep_classes": False}}, {"time", "away"}, []),
+        ({"train": {"weighting": "equal"}}, {"time", "away"}, [2]),
         ({"study": "0" * 32}, set(), [2]),
         ({"fault_model": "byzantine"}, set(), []),
-        ({"train": {"momentum": 0}}, {"time"}, []),
+        ({"train": {"momentum": 0}}, {"time", "away"}, []),
     ],
 )
 def test_classes_travel_only_where_statistics_may(monkeypatch, keys, told, classes):
@@ -225,6 +227,8 @@ def test_classes_travel_only_where_statistics_may(monkeypatch, keys, told, class
 
     def listen(rpc, packet, addresses):
         seen.update(packet.extensions)
+        if "away" in packet.extensions and "classes" not in told:
+            assert not any(one[-1] for one in msgpack.unpackb(packet.extensions["away"])[1])
         on_message(rpc, packet, addresses)
 
     async def story(world, a, b, c, d):
@@ -329,3 +333,29 @@ def test_the_key_is_not_ignored_in_silence():
         overruled(DeviceConfig(task="digits", train=asked, kept_models_bytes=0)),
     ):
         assert warning.startswith("train.keep_classes does nothing")
+
+
+@pytest.mark.slow
+def test_a_member_is_named_if_one_of_those_who_stay_does_not_keep_its_classes(monkeypatch):
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        a.node.keeper.on_new_data()
+        await asyncio.sleep(2)
+        assert (kept(a), describe(a.node)["may_have_forgotten"]) == ([2], [])
+        monkeypatch.setattr(NodeConfig, "may_keep_classes", False)  # from the next start on
+        world.start(d)
+        await asyncio.sleep(3)
+        assert (kept(a), describe(a.node)["may_have_forgotten"]) == ([2], ["c"])
+
+    play(story)
+
+
+@pytest.mark.slow
+def test_a_newcomer_names_an_absent_member_although_nobody_keeps_classes():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        world.start(d)
+        await asyncio.sleep(4)
+        return describe(d.node)["may_have_forgotten"]
+
+    assert play(story, OwnLoss(3, 3)) == ["c"]

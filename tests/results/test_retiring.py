@@ -191,3 +191,14 @@ def test_a_robust_node_and_a_site_of_a_study_take_no_retirement_from_anybody(key
         return retired(b)
 
     assert play(story, MODEL, **keys) == []
+
+
+@pytest.mark.slow
+def test_a_node_that_may_not_finish_may_not_retire():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        a.node.sealer = None
+        with pytest.raises(ConfigError, match="neither finish nor retire; run the command at b"):
+            await retire_at(a, "c")
+
+    play(story, seal=True)

@@ -63,6 +63,7 @@ class Contributors:
             is_asleep = self._sleep_from <= record.known[node].counted_at <= self._sleep_until
             if is_asleep and len(self.awaited) - 1 > max(_AWAKE_MIN * self._largest, 1):
                 self.awaited.discard(node)
+        self.awaited -= record.crowded_out
         self.awaited -= {node for node in self.awaited - record.here if record.is_excluded(node)}
 
     def _on_return(self, left_at: float, now: float) -> None:

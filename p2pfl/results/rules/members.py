@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
@@ -73,6 +73,7 @@ class Member:
         expected_until: it is not away before this time.
         stated: its latest extension `classes`; see `absences.py`.
         paused_in: the incarnation that has said that it is paused.
+        told_beside: those who were here when a peer told of its absence, so none has replaced it.
     """
 
     name: str
@@ -87,6 +88,7 @@ class Member:
     stated: bytes = b""
     paused_in: int | None = None
     is_given_up: bool = False
+    told_beside: Container[str] = ()
 
 
 class MemberRecord:
@@ -103,6 +105,7 @@ class MemberRecord:
         retirements: the latest of each member that was ever retired, by id.
         changes: the latest joins and departures, oldest first.
         has_grown: a member has just joined.
+        crowded_out: those for which a full table of peers has just had no room; they may be alive.
     """
 
     def __init__(
@@ -118,6 +121,7 @@ class MemberRecord:
         self.retirements: dict[str, Retirement] = {}
         self.changes: deque[Change] = deque(maxlen=_CHANGES_KEPT)
         self.has_grown = False
+        self.crowded_out: set[str] = set()
         self.run = 1
         self._peers = peers
         self._limit = limit
@@ -165,8 +169,8 @@ class MemberRecord:
             if peer.is_member != self._is_live.get(node, node == self.me):
                 self.changes.append(Change(now, node, peer.name, peer.is_member))
                 self.has_grown |= peer.is_member
-        self._is_live = {peer.node: peer.is_member for peer in peers}
-        self._forget()
+        was_live, self._is_live = self._is_live, {peer.node: peer.is_member for peer in peers}
+        self._forget(was_live)
         self._call_roll(now)
         return advances
 
@@ -186,11 +190,14 @@ class MemberRecord:
         one.trained_at, one.date = now, today
         one.expected_until, one.is_given_up = -math.inf, False
 
-    def _forget(self) -> None:
-        known = self.known
+    def _forget(self, was_live: Mapping[str, bool]) -> None:
+        known, self.crowded_out = self.known, set()
         gone = sorted(known.keys() - self._is_live, key=lambda node: (known[node].trained_at, node))
         for place, node in enumerate(reversed(gone)):
-            if not self._is_kept(node) or place >= self._limit:
+            was_here = was_live.get(node) or known[node].expected_until > -math.inf
+            if was_here and len(self._is_live) >= self._limit and not self._is_banned(node):
+                self.crowded_out.add(node)
+            if node in self.crowded_out or not self._is_kept(node) or place >= self._limit:
                 del known[node]
 
     def _is_kept(self, node: str) -> bool:
@@ -201,17 +208,20 @@ class MemberRecord:
         self.present, self.away = set(), set()
         gone = self.known.keys() - self.here
         self.excluded = tuple(sorted(filter(self.is_excluded, gone)))
-        joins = [
-            (one.joined_at, one.name) for one in self.known.values() if one.joined_at is not None
-        ]
-        joined_at = {name: at for at, name in sorted(joins)}
+        joins = (
+            (one.joined_at, one.name, node)
+            for node, one in self.known.items()
+            if one.joined_at is not None
+        )
+        last_join = {name: (at, node) for at, name, node in sorted(joins)}
         for node, one in self.known.items():
             if node == self.me or one.joined_at is None or one.is_given_up:
                 continue
             is_gone = node not in self.here and now > one.expected_until
             is_stalled = node not in self.training and one.trained_at < self._stalled_before
             # a device that has lost its state returns under its name
-            is_replaced = is_gone and joined_at[one.name] > one.trained_at
+            at, namesake = last_join[one.name]
+            is_replaced = is_gone and at > one.trained_at and namesake not in one.told_beside
             if not (is_gone or is_stalled or one.paused_in is not None):
                 self.present.add(node)
             elif is_replaced or now - one.trained_at > GIVEN_UP_S:
@@ -246,12 +256,13 @@ class MemberRecord:
             one.name = name
         if one.joined_at is None:
             one.joined_at, one.trained_at = -math.inf, trained_at
+            one.told_beside = set(self._peers.present()) - {self.me}
         one.date = max(one.date, date)
         # either of the two may have slept while the member got a new class
         one.stated = bytes(map(max, zip_longest(one.stated, stated, fillvalue=0)))
 
     def saved(self, layout: str, now: float) -> tuple[KnownMember, ...]:
-        """Return what a restart must know."""
+        """Return what a restart must know; `layout` identifies the model's classes."""
         return tuple(
             KnownMember(
                 node=node,
@@ -267,8 +278,12 @@ class MemberRecord:
             if self._is_kept(node) and node != self.me
         )
 
-    def restore(self, saved: Provenance, layout: str, now: float) -> None:
-        """Continue from a checkpoint; the time for which the node was off does not count."""
+    def restore(self, saved: Provenance, layouts: Container[str], now: float) -> None:
+        """Continue from a checkpoint; the time for which the node was off does not count.
+
+        Args:
+            layouts: those of `saved` under which a member's counts are of the present classes.
+        """
         self.run, self.excluded = saved.run, saved.excluded
         self.retirements = {one.node: one for one in saved.retirements}
         if saved.members:  # so it is no newcomer, and takes nobody's name
@@ -277,6 +292,6 @@ class MemberRecord:
             one = self.member(kept.node)
             one.name, one.joined_at, one.trained_at = kept.name, -math.inf, now - kept.away_s
             one.date, one.is_given_up = kept.date or saved.date - kept.away_s, kept.is_given_up
-            one.stated = bytes.fromhex(kept.stated) if kept.layout == layout else b""
+            one.stated = bytes.fromhex(kept.stated) if kept.layout in layouts else b""
             if kept.was_present and not self.is_excluded(kept.node):
                 one.expected_until = now + _FINDING_S

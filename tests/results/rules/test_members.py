@@ -35,7 +35,8 @@ def test_a_member_stays_given_up_over_a_restart_whatever_peers_say_until_it_trai
     before.after(1, silent="c")
     saved = Provenance(0, 0, members=before.contributors.record.saved("", before.now))
     record = swarm.contributors.record
-    record.restore(saved, "", swarm.now)
+    record.restore(saved, [""], swarm.now)
+    swarm.peers.present = lambda: ["a", "b"]
     swarm.after(1, silent="ce")
     for node in "ce":
         record.on_told(node, node, swarm.now, 0, b"")
@@ -44,3 +45,22 @@ def test_a_member_stays_given_up_over_a_restart_whatever_peers_say_until_it_trai
     swarm.steps["c"] = 0
     swarm.after(1, silent="e")
     assert record.present == {"b", "c"}
+
+
+def test_a_member_that_was_there_when_a_peer_told_of_its_absent_namesake_has_not_replaced_it():
+    swarm = Watched("ab")
+    record = swarm.contributors.record
+    swarm.peers.present = lambda: ["a", "b"]
+    swarm.after(1, silent="c")
+    record.on_told("c", "b", -10, 0, b"")
+    swarm.after(1, silent="c")
+    assert record.away == {"c"}
+
+
+def test_a_live_member_for_which_a_full_table_has_no_room_is_neither_away_nor_waited_for():
+    swarm = Watched("abcd")
+    record = swarm.contributors.record
+    record._limit = 3
+    del swarm.steps["d"]
+    assert swarm.after(5, silent="d") == "abc"
+    assert not record.away
