@@ -36,6 +36,7 @@ FLAGS = {
     "regress": BOTH,
     "train": BOTH,
     "join": BOTH,
+    "retire": BOTH,
     # runs until it is stopped; `status --json` asks it
     "node": {QUIET},
     "serve": {QUIET},
