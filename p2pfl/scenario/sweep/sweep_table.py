@@ -200,6 +200,10 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
                 "runs of 0.13 treat absences and BatchNorm differently; a new --out computes them "
                 "anew"
             )
+        elif any(is_before((0, 15), one) for one in summaries):
+            said.append(
+                "runs of 0.14 gossip with the drift correction; a new --out computes them anew"
+            )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
             said.append(f"its nodes did exactly the same as with {twin}")
