@@ -34,7 +34,7 @@ from torch.overrides import TorchFunctionMode
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.pytorch.batch_meter import BatchMeter
 from p2pfl.learning.pytorch.bus import download, upload
-from p2pfl.learning.pytorch.hooks import hook_around, is_hooked
+from p2pfl.learning.pytorch.hooks import hook_around, is_hooked, put_first
 
 _Statistics = tuple[Tensor, Tensor]
 """The means and the variances."""
@@ -118,32 +118,20 @@ class _CorrectedLayer:
     def __init__(self, layer: Any) -> None:
         self._layer = layer
         self.sums = layer.running_mean.new_zeros(3, len(layer.running_mean), dtype=torch.float32)
-        self.is_applied = self.was_transformed = self._has_torchs_forward = False
+        self.is_applied = self.was_transformed = self._may_repeat = False
 
     def apply(self) -> None:
         layer, self.is_applied = self._layer, True
-        self._has_torchs_forward = getattr(layer.forward, "__func__", None) is _BatchNorm.forward
+        is_plain = getattr(layer.forward, "__func__", None) is _BatchNorm.forward
+        self._may_repeat = put_first(layer) and is_plain  # or another hook's result would be lost
         if self.sums.device != (device := layer.running_mean.device):
             with torch.inference_mode(False):
                 self.sums, self.correction = self.sums.to(device), self.correction.to(device)
 
     def hook(self) -> ExitStack:
-        """Hook the layer, unless its `forward` takes further arguments.
-
-        TorchScript compiles the hooks too, and refuses them if their types are not the layer's.
-        """
-
-        def before(layer, args: tuple[Tensor]) -> None:  # type: ignore[no-untyped-def]
-            if not torch.jit.is_scripting():  # type: ignore[attr-defined]
-                self._before(layer, args)
-
-        def after(layer, args: tuple[Tensor], output: Tensor) -> Tensor:  # type: ignore[no-untyped-def]
-            if not torch.jit.is_scripting():  # type: ignore[attr-defined]
-                output = self._after(layer, args, output)
-            return output
-
+        """Hook the layer, unless its `forward` takes further arguments."""
         takes_more = len(getfullargspec(type(self._layer).forward).args) > 2
-        return ExitStack() if takes_more else hook_around(self._layer, before, after)
+        return ExitStack() if takes_more else hook_around(self._layer, self._before, self._after)
 
     def _is_due(self, layer: Any) -> bool:
         return bool(layer.training and self.is_applied and is_hooked(layer))
@@ -158,7 +146,7 @@ class _CorrectedLayer:
         # after a graph break, one hook may be compiled and the other not
         if _THREAD.modes and _THREAD.modes[-1].layer is layer:
             _THREAD.leave()
-        elif self._is_due(layer) and self._has_torchs_forward and not _is_traced(args):
+        elif self._is_due(layer) and self._may_repeat and not _is_traced(args):
             has_batch = args and output is not None and output.numel()  # None after an error
             return self._once_more(layer, args[0]) if has_batch else output
         return output

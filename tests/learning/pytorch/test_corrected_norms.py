@@ -305,3 +305,29 @@ def test_a_pass_without_values_is_left_alone():
     shapes = {name: one.to("meta") for name, one in layer.state_dict().items()}
     assert torch.func.functional_call(layer, shapes, (X.to("meta"),)).shape == X.shape
     assert np.isnan(norms.take_statistics()).all()
+
+
+class ByKeyword(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.norm = nn.BatchNorm1d(2)
+
+    def forward(self, x):
+        return self.norm(input=x)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")
+def test_torchscript_never_sees_the_hooks_whose_types_it_would_refuse():
+    model = ByKeyword()
+    corrected(model.norm)
+    assert torch.allclose(torch.jit.script(model)(X)[:2], PLAIN, atol=1e-3)
+    assert torch.allclose(model(X)[:2], CORRECTED, atol=1e-3)
+
+
+@pytest.mark.slow
+def test_compiled_code_keeps_the_result_of_a_hook_that_was_put_first():
+    layer = nn.BatchNorm1d(2)
+    norms = corrected(layer)
+    layer.register_forward_hook(lambda _, __, output: 2 * output, prepend=True)
+    norms.apply()
+    assert torch.allclose(compiled(nn.Sequential(layer))(X)[:2], 2 * CORRECTED, atol=1e-3)
