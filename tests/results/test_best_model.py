@@ -219,6 +219,22 @@ async def test_a_fall_on_private_rows_outlasts_a_restart_only_in_the_log(
 
 
 @virtual
+async def test_a_fall_on_private_rows_is_not_published_after_a_change_to_public_ones(
+    swarm, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", True)
+    device = Device(swarm, tmp_path).start()
+    await device.spoil()
+    private = device.node.keeper.best.warnings["score-fell"]
+    await device.stop()
+    monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", False)
+    device.start()
+    await asyncio.sleep(0.1)
+    assert private not in describe(device.node)["warnings"]
+    await device.stop()
+
+
+@virtual
 async def test_a_damaged_best_model_is_chosen_anew(swarm, tmp_path, caplog):
     device = Device(swarm, tmp_path).start()
     await asyncio.sleep(3)
