@@ -15,7 +15,6 @@ from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import F, json_option, quiet_option
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.core.generations import generation_of, steps_of
-from p2pfl.support import shell
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text, size_text
 
@@ -264,6 +263,7 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
     others take the model over, so one node is enough. With --fault-model byzantine no node trusts
     a single one: stop them all, and restore on each.
     """
+    from p2pfl.cli.resolve import path_text
     from p2pfl.cli.restore_scores import doubts, score_entries, score_lines
     from p2pfl.core.results.listing import model_id
     from p2pfl.lan.storage.kept_models import list_models
@@ -281,7 +281,7 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
             echo(line)
         echo(f"{_how_to_go_on(state_dir)}: the other nodes then take this model over")
         if undo is not None:
-            echo(f"to undo this: p2pfl restore {shell.quote(str(state_dir))} {undo}")
+            echo(f"to undo this: p2pfl restore {path_text(state_dir)} {undo}")
     for warning in () if as_json else warnings:
         echo(f"warning: {warning}", err=True)
 

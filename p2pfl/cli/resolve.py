@@ -80,7 +80,7 @@ def state_dir_of(
     if not named and found == here and which != folder.name:  # a path means what it says
         return folder
     others = _namesakes(found[0], services, nfc(which), swarm)
-    return _current(found[0], others, which, quiet=quiet)
+    return _current(found[0], others, which, is_path=found == here, must_run=must_run, quiet=quiet)
 
 
 def _namesakes(found: Path, services: list[Path], which: str, swarm: str | None) -> list[Path]:
@@ -98,21 +98,20 @@ def _namesakes(found: Path, services: list[Path], which: str, swarm: str | None)
     return _distinct([found, *others])[1:]
 
 
-def _current(found: Path, others: list[Path], which: str, *, quiet: bool) -> Path:
+def _current(
+    found: Path, others: list[Path], which: str, *, is_path: bool, must_run: bool, quiet: bool
+) -> Path:
     """Choose between the node that a name finds and its namesakes.
 
-    One that runs replaces one that does not. Of stopped nodes, the one that was started last
-    replaces the others of its swarm, so that stopping a node does not change what its name means.
+    Within a swarm, one that runs replaces one that does not. If all are stopped, the one that was
+    started last does, but not a folder of that name, which a script may mean as a path.
     """
     if not others:
         return found
     other = max(others, key=_recency)
-    if is_running(found):
-        chosen = found
-    elif is_running(other):
-        chosen = other
-    else:
-        chosen = max((one for one in (found, *others) if _is_same_swarm(one, found)), key=_recency)
+    alike = (one for one in others if _is_same_swarm(one, found) or (must_run and is_running(one)))
+    rivals = [one for one in alike if is_running(one) or not is_path]
+    chosen = found if is_running(found) else max([found, *rivals], key=_recency)
     if not quiet and (chosen != found or is_running(other) or _recency(other) > _recency(found)):
         rest = " or ".join(path_text(one) for one in (found, *others) if one != chosen)
         state = "runs" if is_running(chosen) else "is stopped"

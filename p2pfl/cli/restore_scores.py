@@ -42,7 +42,8 @@ def doubts(restored: Provenance, replaced: Provenance | None, listing: Listing) 
     if best is None or best.score is None:
         return []
     if best.at == restored.at:
-        why = _doubt_of_best(best.score, replaced.score if replaced else None)
+        score = replaced.score if replaced else None
+        why = _doubt_of_best(best.score, None if score and score.age == best.age else score)
         fix = "`p2pfl models` lists earlier ones, and another node may have a better"
     else:
         why = _doubt_of_other(restored, replaced, best.score, best.at)

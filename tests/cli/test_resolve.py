@@ -196,7 +196,8 @@ def test_a_name_follows_the_node_that_has_replaced_its_own(home, capsys, is_defa
     with started("second", at=1) as new:
         assert state_dir_of("anna") == state_dir_of("anna", must_run=True) == new.path
     capsys.readouterr()
-    assert state_dir_of("anna") == new.path  # `restore` needs it stopped
+    # `restore` needs it stopped; but a script may mean a folder of that name as a path
+    assert state_dir_of("anna") == (new.path if is_default else old)
     said = capsys.readouterr()
     assert not said.out
     assert all(path_text(path) in said.err for path in (old, new.path))
@@ -206,16 +207,17 @@ def test_a_name_follows_the_node_that_has_replaced_its_own(home, capsys, is_defa
     assert not capsys.readouterr().err
 
 
-def test_a_namesake_in_another_swarm_is_taken_only_while_it_alone_runs(home, capsys):
+def test_a_namesake_in_another_swarm_is_taken_only_where_a_running_node_is_needed(home, capsys):
     old = default_path("kitchen", "anna")
     started(old).close()
     with started("second", swarm="attic", at=1) as new:
-        assert state_dir_of("anna") == new.path
+        assert state_dir_of("anna", must_run=True) == new.path
+        assert state_dir_of("anna") == old
         assert state_dir_of("kitchen/anna") == state_dir_of("anna", "kitchen") == old
         with started(old):
             assert state_dir_of("anna") == old
     assert state_dir_of("anna") == old
-    assert capsys.readouterr().err.count(path_text(new.path)) == 3
+    assert capsys.readouterr().err.count(path_text(new.path)) == 4
 
 
 @pytest.mark.parametrize("text", [None, "", "[]", '{"format": 1, "path": 3}', '{"format": 2}'])
