@@ -146,6 +146,7 @@ class Absences:
         node, record, own = self._node, self._record, self._node.learner.class_rows
         if own is None or not self._may_teach:
             return
+        node.state.staleness.keeps_classes = True
         away = sorted(record.away)
         of_away = self._rows(away, own.size)[:, 0]
         present = own + self._rows(record.present, own.size)[:, 0].sum(axis=0)

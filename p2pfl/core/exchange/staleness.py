@@ -32,9 +32,9 @@ from p2pfl.core.parameters import Vector
 
 AWAKE_SHARE = 0.25
 """A node has slept if it has trained for under this share of the time since it met its peer."""
-MASS_SHARE = 0.5
+MASS_SHARE = 0.3
 """A member with this share of all mass is not discounted, since the rest forget too much without
-it."""
+it. Where they keep its classes, it takes a half."""
 DOWNLOAD_MODELS = 20
 """A model that travels in parts is downloaded only after an absence in which one part a cycle would
 have carried so many models, or that was a large part of all its training."""
@@ -65,6 +65,7 @@ class Staleness:
     Attributes:
         time: for how long the model has been in training.
         has_learnt: an own update has moved the weights; steps that move nothing cannot be missed.
+        keeps_classes: the node's training keeps the classes of absent members.
         is_for_sleepers: the rule is `catch-up`, which discounts no model that has trained.
         catch_up_ratio: below this share of its peer's age, a model is replaced.
         assumed_cycle_steps: stands for the length of a cycle until one is known. The first cycle
@@ -73,7 +74,7 @@ class Staleness:
 
     def __init__(self, config: GossipConfig, limit: int, *, trusts_one_peer: bool) -> None:
         self.time = TrainingTime(limit)
-        self.has_learnt = False
+        self.has_learnt = self.keeps_classes = False
         self._config = config
         self._limit = limit
         self._is_on = trusts_one_peer
@@ -153,7 +154,8 @@ class Staleness:
         if self.is_for_sleepers:
             if share < 1 and share * lag.missed < DOWNLOAD_MODELS and lag.age_ratio >= STALE_AGE:
                 return 1.0  # a nap is not worth a download
-            if swarm.mass_share(peer if theirs.age < ours.age else None) >= MASS_SHARE:
+            mass = swarm.mass_share(peer if theirs.age < ours.age else None)
+            if mass >= (0.5 if self.keeps_classes else MASS_SHARE):
                 return 1.0
         weight = self.weight(*ages)
         put_bounded(self._was_discounted, peer, weight < 1, self._limit)

@@ -1,4 +1,4 @@
-"""A frozen node is discounted, but none that has half of the mass, or is merely distant or slow."""
+"""A frozen node is discounted, but none that has much of the mass, or is merely distant or slow."""
 
 from types import SimpleNamespace
 
@@ -10,13 +10,18 @@ from p2pfl.core.exchange.staleness import Reading, Staleness, Steps
 
 @pytest.mark.parametrize("sleeper", ["peer", None], ids=["the peer", "this node"])
 @pytest.mark.parametrize(
-    ("mass", "others_mass", "is_discounted"),
-    [(0.1, 0.6, True), (0.4, 0.1, True), (0.6, 0.1, False)],
+    ("mass", "others_mass", "keeps_classes", "is_discounted"),
+    [
+        (0.1, 0.6, False, True),
+        (0.4, 0.1, False, False),
+        (0.4, 0.1, True, True),
+        (0.6, 0.1, True, False),
+    ],
 )
-def test_the_sleepers_own_mass_decides(sleeper, mass, others_mass, is_discounted):
+def test_the_sleepers_own_mass_decides(sleeper, mass, others_mass, keeps_classes, is_discounted):
     swarm = SimpleNamespace(mass_share=lambda peer: mass if peer == sleeper else others_mass)
     staleness = Staleness(GossipConfig(), 8, trusts_one_peer=True)
-    staleness.has_learnt = True
+    staleness.has_learnt, staleness.keeps_classes = True, keeps_classes
     asleep = Steps(1000, 1000, 10)
     for awake in asleep, Steps(1600, 1600, 10):
         ours, theirs = (awake, asleep) if sleeper else (asleep, awake)

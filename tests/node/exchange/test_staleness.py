@@ -49,7 +49,7 @@ async def test_a_node_that_returns_late_counts_a_little(swarm: Swarm, sent) -> N
 
 @pytest.mark.parametrize(
     ("options", "share"),
-    [({"staleness_exponent": 0}, 1 / 4), ({"rows": (1, 3)}, 1 / 4), ({"rows": (9, 2, 2, 2)}, 0.6)],
+    [({"staleness_exponent": 0}, 1 / 4), ({"rows": (1, 3)}, 1 / 4), ({"rows": (4, 2, 2, 2)}, 0.4)],
 )
 @virtual
 async def test_it_counts_in_full_by_its_key_in_a_pair_or_with_many_rows(swarm, options, share):
