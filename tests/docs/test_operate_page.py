@@ -10,7 +10,7 @@ from contextlib import ExitStack, chdir, closing
 import numpy as np
 import pytest
 
-from p2pfl.core.events import Started
+from p2pfl.core.events import Evaluated, Started
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.learning.datasets import digits
@@ -101,6 +101,8 @@ async def test_an_operator_follows_the_page(tmp_path, monkeypatch):
             at.give_samples(name)
         anna, boris, clara = [at.start(command, name) for name in CLASSES]
         await anna.until(lambda now: accuracy(now) > 0.9)
+        # a fall is measured from the usual score, which a few good evaluations do not raise
+        await anna.until(lambda _: np.median([e.accuracy for e in anna.events(Evaluated)]) > 0.8)
 
         at.give_samples("clara", shift=1)
         await anna.until(lambda now: now["score_fell"])
