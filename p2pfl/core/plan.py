@@ -76,6 +76,8 @@ def obstacle(config: NodeConfig, *, keeps_models: bool, reveals_rows: bool = Tru
         and not config.privacy.is_on
         and not (config.tells_samples and config.shares_stats)
     ):
-        setting = 'train.weighting = "equal"' if config.shares_stats else "--no-share-stats"
+        if not config.shares_stats:
+            return "--no-share-stats rules out epochs, whose length is a figure of this node's data"
+        setting = 'train.weighting = "equal"'
         return f"the length of an epoch would tell peers the rows, which {setting} withholds"
     return ""

@@ -81,7 +81,7 @@ def test_epochs_that_would_tell_withheld_rows_are_dropped_with_a_warning(caplog)
 
 def test_a_site_that_shares_no_statistics_does_not_tell_its_rows_by_epochs():
     config = DeviceConfig.model_validate({"task": "rows.csv", "table": {"share_stats": False}})
-    assert "which --no-share-stats withholds" in obstacle(config, keeps_models=True)
+    assert "--no-share-stats rules out epochs" in obstacle(config, keeps_models=True)
     assert not obstacle(config, keeps_models=True, reveals_rows=False)
 
 
