@@ -90,7 +90,8 @@ class BestModel:
             self.provenance = replace(best, score=score)
             self._present = baseline.present
             self._previous = baseline.present or score
-        if score.is_private and not self._node.config.hides_test_results:
+        last = self._present if baseline and baseline.peaks and self._present else score
+        if last.is_private and not self._node.config.hides_test_results:
             return  # members would read its warnings
         if baseline is not None and baseline.score.is_comparable(score):
             self._narrow, self._has_fallen = baseline.narrow_accuracy, baseline.has_fallen

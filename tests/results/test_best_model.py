@@ -235,6 +235,25 @@ async def test_a_fall_on_private_rows_is_not_published_after_a_change_to_public_
 
 
 @virtual
+async def test_a_fall_on_public_rows_outlasts_a_restart_though_private_ones_chose_the_best(
+    swarm, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", True)
+    device = Device(swarm, tmp_path).start()
+    await asyncio.sleep(45)
+    await device.stop()
+    monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", False)
+    await device.start().spoil(after_s=0)
+    assert device.has_fallen
+    assert device.node.keeper.best.provenance.score.is_private
+    await device.stop()
+    device.start()
+    await asyncio.sleep(3)
+    assert device.has_fallen
+    await device.stop()
+
+
+@virtual
 async def test_a_damaged_best_model_is_chosen_anew(swarm, tmp_path, caplog):
     device = Device(swarm, tmp_path).start()
     await asyncio.sleep(3)
