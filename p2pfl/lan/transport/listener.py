@@ -373,6 +373,10 @@ class Listener:
 
                 connection.peer = peer_node(tls)
             return
+        except asyncio.CancelledError:
+            # asyncio has closed the transport, but on Windows a request may still be delivered
+            connection.handler.force_close()
+            raise
         except PeerError as error:
             fault = error.with_traceback(None)
         except OSError as error:
