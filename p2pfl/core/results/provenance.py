@@ -183,6 +183,7 @@ class KnownMember:
     date: float = 0.0
     was_present: bool = False
     is_given_up: bool = False
+    can_seal: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,6 +194,17 @@ class Retirement:
     name: Name
     version: Age
     has_returned: Annotated[bool, flag] = False
+
+
+@dataclass(frozen=True, slots=True)
+class Denial:
+    """An operator has shut a member out, at the node named `by`; see `results/denying.py`."""
+
+    node: NodeId
+    name: Name
+    version: Age
+    by: Name
+    is_lifted: Annotated[bool, flag] = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,6 +234,7 @@ class Provenance:
         members: in such a checkpoint, the record of `results/rules/members.py`.
         teacher, kept_classes: there too, the id of a kept model, and the classes that it teaches.
         retirements, excluded: those that the record had, and the ids for which it did not wait.
+        denials: those that the record had.
         baseline: in a checkpoint; never sent.
     """
 
@@ -250,6 +263,7 @@ class Provenance:
     retirements: tuple[Retirement, ...] = ()
     excluded: tuple[str, ...] = ()
     baseline: Baseline | None = None
+    denials: tuple[Denial, ...] = ()
 
     @property
     def retired(self) -> list[str]:

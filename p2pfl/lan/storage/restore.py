@@ -92,6 +92,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> Provenance |
             saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
             members, retirements = own.provenance.members, own.provenance.retirements
             provenance = replace(provenance, members=members, retirements=retirements)
+            provenance = replace(provenance, denials=own.provenance.denials)
             if baseline := replaced.baseline:
                 # the checkpoint's own score is older if it has just lost its estimate of the mean
                 replaced = replace(replaced, score=baseline.present or replaced.score)

@@ -161,6 +161,7 @@ class LoopStart:
         own = self._learner.initial()
         if saved is not None:  # who belongs to the swarm does not depend on the weights
             provenance = replace(provenance, retirements=saved.provenance.retirements)
+            provenance = replace(provenance, denials=saved.provenance.denials)
             if provenance.age:
                 provenance = replace(provenance, members=saved.provenance.members)
         start = Checkpoint(own, None, None, self._age, 0, 0, provenance=provenance)
