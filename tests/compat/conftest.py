@@ -20,6 +20,7 @@ IN_THE_SLOW_TIER = {
         "test_an_unfinished_private_run_spends_only_the_rest",  # quota, marks and ledger count
     },
     "0.14": set(),
+    "0.15": set(),
 }
 """Of the slow tests that repeat per release, these cover a format that the release has changed."""
 

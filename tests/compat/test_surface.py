@@ -27,6 +27,7 @@ RELEASES = (
     "0.12",
     "0.13",
     "0.14",
+    "0.15",
 )
 LEARNERS = ("numpy_learner.NumpyLearner(", "torch_learner.TorchLearner(")
 TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in LEARNERS))
