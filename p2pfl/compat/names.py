@@ -372,6 +372,14 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
         "today": "results.today",
         "run_number": "shared.record.run",
     },
+    "results.shared_model:SharedModel": {
+        "kept_classes": "teachers.kept_classes",
+        "on_handover": "teachers.on_handover",
+        "stand_in": "teachers.stand_in",
+        "teacher_of": "teachers.teacher_of",
+        "teacher_to_give": "teachers.teacher_to_give",
+        "write_teacher": "teachers.write",
+    },
     # in a lockstep, `Node.trainer` is a `Progress`
     "node.training.progress:Progress": {"spending": "compat.adapters:no_spending"},
     "node.training.trainer:Trainer": {"record_evaluation": "progress.record_evaluation"},

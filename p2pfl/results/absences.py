@@ -165,20 +165,21 @@ class Absences:
             classes |= present == 0
         self._note(dict(zip(away, of_away > 0, strict=True)), classes)
         may_need_one = bool((own <= (1 - ABSENT_SHARE) * (absent + present)).any())
-        node.learner.keep_classes(await self._shared.teacher_of(classes, may_need_one=may_need_one))
-        stand_in, may_ask = self._shared.stand_in, self._tells and not node.throttle.plan
+        teachers = self._shared.teachers
+        node.learner.keep_classes(await teachers.teacher_of(classes, may_need_one=may_need_one))
+        stand_in, may_ask = teachers.stand_in, self._tells and not node.throttle.plan
         if stand_in is not None and stand_in.provenance.at != self._asked_for and may_ask:
             from p2pfl.results import handover  # only an absence needs it
 
             self._asked_for = stand_in.provenance.at
-            self._spawn(handover.fetch_teacher(node, self._shared, stand_in), name="teacher")
+            self._spawn(handover.fetch_teacher(node, teachers, stand_in), name="teacher")
 
     def teacher_for(self, request: bytes) -> Checkpoint | None:
         """Answer a peer that asks for the teacher; that would reveal withheld classes."""
         from p2pfl.results import handover
 
         age = self._node.state.age
-        return handover.teacher_for(request, self._shared, age) if self._tells else None
+        return handover.teacher_for(request, self._shared.teachers, age) if self._tells else None
 
     def _is_of_0_14(self, peer: str) -> bool:
         return peer in self._record.here and not self._node.peers.supports(peer, Capability.AWAY)

@@ -17,7 +17,8 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Pull
 from p2pfl.node.exchange.download import FIRST_VALUES, TEACHER_EXTENSION, pull
 from p2pfl.ports import Checkpoint
-from p2pfl.results.shared_model import TICK_S, SharedModel
+from p2pfl.results.shared_model import TICK_S
+from p2pfl.results.teachers import Teachers
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
@@ -27,24 +28,24 @@ _ASKED_MAX = 16
 _TIMEOUT_S = 10.0
 
 
-def teacher_for(request: bytes, shared: SharedModel, own_age: int) -> Checkpoint | None:
+def teacher_for(request: bytes, teachers: Teachers, own_age: int) -> Checkpoint | None:
     """Return the teacher that a peer asks for, unless this node is itself behind."""
     classes = np.flatnonzero(np.unpackbits(np.frombuffer(request[_AGE_BYTES:], np.uint8)))
     is_current = own_age >= int.from_bytes(request[:_AGE_BYTES])
-    return shared.teacher_to_give(classes.tolist()) if is_current else None
+    return teachers.teacher_to_give(classes.tolist()) if is_current else None
 
 
-async def fetch_teacher(node: Components, shared: SharedModel, stand_in: Checkpoint) -> None:
+async def fetch_teacher(node: Components, teachers: Teachers, stand_in: Checkpoint) -> None:
     """Ask members in turn for their teacher, but none with a data plan."""
     await asyncio.sleep(TICK_S)  # by then, all that are not behind have passed this age
-    classes = np.packbits(np.bincount(np.array(shared.kept_classes, np.intp)) > 0)
+    classes = np.packbits(np.bincount(np.array(teachers.kept_classes, np.intp)) > 0)
     request, peers = stand_in.age.to_bytes(_AGE_BYTES) + classes.tobytes(), node.peers
     able = (one for one in node.puller.download_sources() if peers.supports(one, Capability.AWAY))
     found = None
     for peer in [one for one in able if one not in peers.metered][:_ASKED_MAX]:
-        if shared.stand_in is not stand_in or (found := await _fetch(node, peer, request)):
+        if teachers.stand_in is not stand_in or (found := await _fetch(node, peer, request)):
             break
-    shared.on_handover(stand_in, found)
+    teachers.on_handover(stand_in, found)
 
 
 async def _fetch(node: Components, peer: str, request: bytes) -> tuple[Vector, int] | None:

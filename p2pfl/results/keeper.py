@@ -5,7 +5,7 @@ These are all the models that a node holds in gossip:
     latest     its own weights, which train and mix (`core/exchange/replica.py`)
     mean       its estimate of the mean of all members' weights (the same file)
     shared     the mean from when all members last trained together (`shared_model.py`)
-    teacher    a mean from before a member left, and two copies ready for the next one (the same)
+    teacher    a mean from before a member left, and two copies for the next (`teachers.py`)
     sealed     the last model that all sites have signed (`result_store.py`)
     proposed   those that the sites are about to sign (`copies.py`)
     best       the best on its test data, on the disk (`best_model.py`)
@@ -16,7 +16,8 @@ Cycles, exchanges and the update rule also have working vectors, which `node/mem
 
 A running node *serves* the model of `choose(sealed=False)`: `node.model()` predicts with it, and
 its scores are shown. That is `mean` while all train, and always if the node keeps no models. While
-a member is away (`rules/members.py`), it is `shared`, until one of these returns it to `mean`:
+a tenth of the members or more are away (`rules/members.py`), and so for any one of up to ten, it is
+`shared`, until one of these returns it to `mean`:
 
 - all have trained together again;
 - a member has trained on new data, unless the test data show that `mean` has forgotten more;
@@ -361,7 +362,7 @@ class Keeper:
 
     async def flush(self) -> None:
         """Write all that waits in memory."""
-        await self.shared.write_teacher()
+        await self.shared.teachers.write()
         await self._writer.write_pending(at_once=True)
 
     async def _write_due(self) -> None:

@@ -1,15 +1,9 @@
-"""Owns the swarm's model from before members left, which is served or teaches.
+"""Owns the swarm's model from before members left, which is served while they are away.
 
 Members that train on without the others forget what only those knew, and so does their mean.
 
 The *shared* model is the mean from when all last trained together (`rules/contributors.py`). It
 reaches the disk when the swarm parts; until then the checkpoints hold a shared mean themselves.
-
-The *teacher* of kept classes is a shared model too, unless somebody was already away: it must then
-know what the rest have learnt since. A silent departure is noticed only seconds later, so a copy
-may teach only once all who are present have trained on. The teacher outlasts a restart. After a
-catch-up or a restore, the new weights stand in for it, until a peer gives its own
-(`handover.py`).
 """
 
 from __future__ import annotations
@@ -17,35 +11,31 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Collection
-from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl.core.generations import is_behind
 from p2pfl.core.membership.peer_table import Peer
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import (
     DAY_S,
     HISTORY,
     LATEST,
     MEAN,
     SHARED,
-    TEACHER,
     Provenance,
     is_negligible,
 )
-from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.work import frozen_copy
-from p2pfl.ports import Checkpoint, Evaluation, ModelStore, Teacher
+from p2pfl.ports import Checkpoint, Evaluation, ModelStore
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore, in_scratch
 from p2pfl.results.rules.contributors import Contributors
 from p2pfl.results.rules.members import MemberRecord
+from p2pfl.results.teachers import Teachers
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
@@ -74,8 +64,7 @@ class SharedModel:
         model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
         record, contributors: who trains or is away, and for whom the shared model waits.
-        kept_classes: those that the teacher keeps.
-        stand_in: the teacher, while it is from after the departure and a peer may have a better.
+        teachers: has the earlier model that keeps the classes of absent members.
         has_untrained_data: this node has got new data, and has taken no step on them yet.
         scores: the newest of the mean and of the latest model, by those names.
     """
@@ -126,17 +115,19 @@ class SharedModel:
         self._mixes_at_copy = state.mixes
         self._whole_at = math.inf
         self._lineage, self._observed_age = state.lineage, state.age
-        self._lineage_of_model = self._lineage_of_teacher = state.lineage
+        self._lineage_of_model = state.lineage
         self._age_with_all = -1
         self._updated_at = clock()
-        self._scan_due = self._copied_at = self._replaced_at = -math.inf
-        self.stand_in: Checkpoint | None = None
-        self._teacher: Checkpoint | None = None
-        self._confirmed: Checkpoint | None = None
-        self._unconfirmed: Checkpoint | None = None
-        self.kept_classes, self._written_teacher = before.kept_classes, before.teacher
-        if before.teacher and store.is_enabled and node.config.may_keep_classes:
-            self._load_teacher(before.teacher)
+        self._scan_due = -math.inf
+        self.teachers = Teachers(
+            node,
+            record=self.record,
+            store=store,
+            results=results,
+            writer=writer,
+            copy_mean=self._copy_to_teach,
+        )
+        self.teachers.restore(before.teacher, before.kept_classes)
 
     def _data_mark(self) -> str:
         learner = self._learner
@@ -337,88 +328,23 @@ class SharedModel:
         if await self._writer.write(shared, SHARED) and shared is self.model:
             self._is_written = True
 
-    # --- the teacher ------------------------------------------------------------------------------
-
-    async def teacher_of(self, kept: NDArray[np.bool_], *, may_need_one: bool) -> Teacher | None:
-        """Return the teacher of these classes, if there are any; call it between two cycles.
-
-        Args:
-            may_need_one: a departure could call for a teacher, so copies are to be kept ready.
-        """
-        if self._lineage_of_teacher != self._state.lineage:
-            self._lineage_of_teacher, self._replaced_at = self._state.lineage, self._clock()
-            self._teacher = self._confirmed = self._unconfirmed = None
-        before, self.kept_classes = self.kept_classes, tuple(np.flatnonzero(kept).tolist())
-        if not self.kept_classes:
-            self._teacher = self.stand_in = None
-        elif self._teacher is None or set(self.kept_classes) - set(before):
-            self._teacher = self._confirmed or self._unconfirmed or await self._copy_to_teach()
-            left_at = (self.record.known[one].trained_at for one in self.record.away)
-            was_there = self._confirmed and any(at > self._replaced_at for at in left_at)
-            self.stand_in = None if was_there else self._teacher
-        if not may_need_one:
-            self._confirmed = self._unconfirmed = None
-        elif self._confirmed is self._unconfirmed is None or self._have_trained_on():
-            self._confirmed, self._unconfirmed = self._unconfirmed, None  # frees one first
-            self._unconfirmed = await self._copy_to_teach()
-        return Teacher(self._teacher.weights, kept) if self._teacher else None
-
-    def teacher_to_give(self, classes: Collection[int]) -> Checkpoint | None:
-        """Return the teacher if it keeps all these classes, and is no stand-in."""
-        is_sound = self.stand_in is None and self._lineage_of_teacher == self._state.lineage
-        return self._teacher if is_sound and set(classes) <= set(self.kept_classes) else None
-
-    def on_handover(self, stand_in: Checkpoint, found: tuple[Vector, int] | None) -> None:
-        """Take the weights and the age of a peer's teacher; without one, the stand-in stays."""
-        if stand_in is self.stand_in:
-            self.stand_in = None
-            if found is not None:
-                self._teacher = self._results.model(
-                    found[0], Provenance(self._store.now(), found[1])
-                )
-
-    def _have_trained_on(self) -> bool:
-        """Whether all who are present have taken steps since the last copy, and have spoken."""
-        known, now = self.record.known, self._clock()
-        return bool(self.record.present) and all(
-            min(known[one].trained_at, self._peers.heard_at(one, now)) > self._copied_at
-            for one in self.record.present
-        )
-
     async def _copy_to_teach(self) -> Checkpoint:
-        self._copied_at, latest, shared = self._clock(), self.latest(), self.model
+        """Return the swarm's mean as it is now; the shared model saves a copy if it is that."""
+        latest, shared = self.latest(), self.model
         is_current = latest.is_shared and self._lineage_of_model == self._state.lineage
         if shared is not None and is_current and not self.record.away:
             return replace(shared, provenance=replace(shared.provenance, at=latest.at))
         weights = await frozen_copy(self.present(), self._node.scratch)
         return self._results.model(weights, latest.of_model(MEAN))
 
-    def _load_teacher(self, name: str) -> None:
-        with suppress(OSError, ConfigError, StateError):  # the saved mean teaches instead
-            if self._store.listing().find(name) is None:  # as when it has another layout
-                return
-            model = in_scratch(self._store.load(name), self._node.scratch)
-            self._teacher, self._confirmed = (model, None) if self.kept_classes else (None, model)
-            self._copied_at = self._clock()
-
-    async def write_teacher(self) -> None:
-        """Write the teacher, or the copy that would be it, unless that is on the disk already."""
-        model = self._teacher or self._confirmed
-        if model is None or model_id(model.provenance) == self._written_teacher:
-            return
-        if await self._writer.write(model, TEACHER):
-            self._written_teacher = model_id(model.provenance)
-
     async def with_absences(self, checkpoint: Provenance) -> Provenance:
         """Add the record and the teacher to a checkpoint's description."""
-        if self._teacher is not None and self._writer.may_write(TEACHER):
-            await self.write_teacher()
-        model = self._teacher or self._confirmed
+        teacher = await self.teachers.save()
         return replace(
             checkpoint,
             members=self.record.saved(self._classes, self._clock()),
-            teacher=model_id(model.provenance) if model else "",
-            kept_classes=self.kept_classes,
+            teacher=teacher,
+            kept_classes=self.teachers.kept_classes,
         )
 
 

@@ -63,7 +63,7 @@ def test_a_restart_before_a_departure_is_noticed_teaches_from_before_it():
         world.start(a)
         await asyncio.sleep(4)
         assert kept(a) == [2]
-        assert a.node.keeper.shared.teacher_to_give([2]).age <= age
+        assert a.node.keeper.shared.teachers.teacher_to_give([2]).age <= age
 
     play(story)
 
