@@ -86,11 +86,14 @@ def _saved_names(state_dir: Path, word: str) -> dict[str, str]:
     """Return the names by id; a name that was denied does not pass to the device's successor."""
     latest = list_models(state_dir).latest if state_dir.is_dir() else None
     saved = latest.provenance if latest else UNKNOWN
-    names = {one.node: one.name for one in saved.retirements}
+    names = {one.node: one.name for one in saved.node_state.retirements}
     names |= {**saved.contributors, **saved.trained_by}
-    names |= {one.node: one.name for one in saved.members}
+    names |= {one.node: one.name for one in saved.node_state.members}
     namesakes = {node for node, name in names.items() if nfc(name) == nfc(word)}
-    if len(namesakes) > 1 and len(excluded := namesakes.intersection(saved.excluded)) == 1:
+    if (
+        len(namesakes) > 1
+        and len(excluded := namesakes.intersection(saved.node_state.excluded)) == 1
+    ):
         (node,) = excluded
         log.warning(
             "--deny %s is taken as node %s, which was denied or retired before; to deny another "

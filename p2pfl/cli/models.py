@@ -108,9 +108,7 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
     provenance["at"] = model.provenance.date
     del provenance["clock_at"], provenance["score_history"]
-    del provenance["members"], provenance["training_time"]
-    del provenance["teacher"], provenance["kept_classes"], provenance["baseline"]
-    del provenance["retirements"], provenance["excluded"]
+    provenance["data_mark"] = provenance.pop("node_state")["data_mark"]
     provenance["retired"] = model.provenance.retired
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {

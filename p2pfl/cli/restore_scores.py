@@ -8,7 +8,8 @@ from __future__ import annotations
 from typing import Any
 
 from p2pfl.core.results.listing import Listing
-from p2pfl.core.results.provenance import Provenance, Score
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.results.score import Score
 from p2pfl.results.rules.score_watch import figure_of, least_fall
 from p2pfl.support.units import count_text
 
@@ -67,7 +68,9 @@ def _doubt_of_other(
     if restored.score is not None and _are_of_same_rows(restored.score, best):
         is_worse = _is_far_below(restored.score, best)
         return f"model 'best' has {best} on the same rows" if is_worse else ""
-    has_fallen = replaced and replaced.baseline and replaced.baseline.has_fallen
+    has_fallen = (
+        replaced and replaced.node_state.baseline and replaced.node_state.baseline.has_fallen
+    )
     if has_fallen and restored.at > best_at:
         return "it is later than model 'best', after which the score has fallen"
     return ""

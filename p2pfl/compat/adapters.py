@@ -13,8 +13,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.compat.keys import VALUES
+from p2pfl.compat.names import NODE_STATE
 from p2pfl.core import aggregation
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.node_state import NodeState
 from p2pfl.core.wire import fields
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.partition import Shard, shards
@@ -76,6 +78,12 @@ def default_name(keeper: Any) -> Callable[[], str]:
 def kept_result(keeper: Any) -> Callable[[str | None], Any]:
     """`Keeper.result`."""
     return lambda choice: keeper.frozen_model(choice or keeper.choose().name)
+
+
+def provenance_arguments(*args: Any, **given: Any) -> Arguments:
+    """The arguments of `Provenance`, with those about its node gathered in `node_state`."""
+    moved = {name: given.pop(name) for name in NODE_STATE.split() if name in given}
+    return args, given | {"node_state": replace(given.get("node_state", NodeState()), **moved)}
 
 
 def round_links(node: Any) -> Any:

@@ -275,6 +275,9 @@ NAMES: Mapping[str, Mapping[str, str]] = {
     "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
     "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
     "p2pfl.core.exchange.mixing": _from("compat.adapters", "mixing_weight"),
+    "p2pfl.core.results.provenance": _from(
+        "core.results.node_state", "Baseline KnownMember Retirement"
+    ),
     "p2pfl.core.update.momentum": _from("compat.adapters", "GAIN beside_gain"),
     "p2pfl.lan.discovery.mdns": _from("lan.discovery.announcement", "incompatibility keyed_name"),
     "p2pfl.core.wire.fields": {
@@ -314,6 +317,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
 NAMES_OF_0_2 = frozenset(
     [
         "p2pfl.core.exchange.mixing",
+        "p2pfl.core.results.provenance",
         "p2pfl.core.update.momentum",
         "p2pfl.lan.discovery.mdns",
         "p2pfl.lan.storage.checkpoint_file",
@@ -325,6 +329,9 @@ NAMES_OF_0_2 = frozenset(
 """The modules of `NAMES` whose old names need no notice."""
 
 _SERVICE = {"needs_whole": "needs_whole_payload", "faulty": "on_malformed"}
+
+NODE_STATE = "data_mark training_time members teacher kept_classes retirements excluded baseline"
+"""The fields that `Provenance` itself had up to 0.15."""
 
 MEMBERS: Mapping[str, Mapping[str, str]] = {
     "core.codecs.codecs:Encoded": {"piece": "chunk"},
@@ -341,6 +348,9 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
         "learn": "on_rumours",
         "answered": "on_ack",
         "unanswered": "on_timeout",
+    },
+    "core.results.provenance:Provenance": {
+        name: f"node_state.{name}" for name in NODE_STATE.split()
     },
     "core.wire.messages:Packet": {
         "run": "swarm",
@@ -437,6 +447,7 @@ KEYWORDS_OF_OLD_NAMES: Mapping[str, Mapping[str, str]] = {
 """The same for functions and methods that are reached by an old name or through an old module."""
 
 CONSTRUCTORS: Mapping[str, tuple[str, str]] = {
+    "core.results.provenance:Provenance": (NODE_STATE, "compat.adapters:provenance_arguments"),
     "learning.numpy_learner:MLP": ("inputs hidden classes", "compat.adapters:mlp_arguments"),
     "learning.numpy_learner:NumpyLearner": ("run_seed", "compat.adapters:numpy_arguments"),
     "learning.pytorch.learner:TorchLearner": ("run_seed", "compat.adapters:torch_arguments"),

@@ -49,8 +49,8 @@ class GossipMode:
     ) -> None:
         self._resumed = resumed
         self._node = node
-        if resumed.training_time is not None:
-            node.state.staleness.time.restore(*resumed.training_time)
+        if resumed.node_state.training_time is not None:
+            node.state.staleness.time.restore(*resumed.node_state.training_time)
         self.trainer = Trainer(
             **mode_parts.trainer_arguments(node, executor, rng, spawn, queued_s),
             before_update=self._before_update,
@@ -100,7 +100,7 @@ class GossipMode:
         provenance = await keeper.before_checkpoint() if keeper else self._node.result().provenance
         state = self._node.state
         time = state.staleness.time.saved(state.age, self._node.clock())
-        provenance = replace(provenance, training_time=time)
+        provenance = provenance.with_node_state(training_time=time)
         run = self._node.current_run
         if run is not None:
             return run.provenance(provenance)

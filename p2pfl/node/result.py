@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import Listing, Unsealed
-from p2pfl.core.results.provenance import Provenance, Score
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.results.score import Score
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,9 @@ from p2pfl.core.events import FALL
 from p2pfl.core.generations import generation_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import model_id
-from p2pfl.core.results.provenance import BEST, MEAN, Baseline, Provenance, Score
+from p2pfl.core.results.node_state import Baseline
+from p2pfl.core.results.provenance import BEST, MEAN, Provenance
+from p2pfl.core.results.score import Score
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 from p2pfl.results.model_writer import ModelWriter
@@ -84,7 +86,7 @@ class BestModel:
 
     def _resume(self, best: Provenance, score: Score, saved: Provenance) -> None:
         """After a crash, the best model's file can be newer or older than the checkpoint."""
-        baseline = saved.baseline
+        baseline = saved.node_state.baseline
         if baseline is not None and baseline.at == best.at:
             score, self._chosen_with = baseline.score, baseline.chosen_with
             self.provenance = replace(best, score=score)

@@ -355,7 +355,7 @@ class Keeper:
         """Write the shared model if a checkpoint no longer is one; describe that checkpoint."""
         with suppress(MemoryError):  # the checkpoint matters more, and needs no copy
             await self.shared.copy_if_shared()
-        latest = replace(self.latest(), baseline=self.best.baseline())
+        latest = self.latest().with_node_state(baseline=self.best.baseline())
         if not latest.is_shared:
             await self.shared.write()
         return await self.shared.with_absences(latest) if self.absences_in_gossip() else latest

@@ -10,7 +10,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.provenance import SEALED, Provenance, Score, Sealed
+from p2pfl.core.results.provenance import SEALED, Provenance, Sealed
+from p2pfl.core.results.score import Score
 from p2pfl.core.results.seal import Seal
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.work import copying

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.naming import find_member
-from p2pfl.core.results.provenance import Retirement
+from p2pfl.core.results.node_state import Retirement
 from p2pfl.core.results.seal import pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.fields import many, parsed, raw

@@ -20,6 +20,7 @@ import numpy as np
 from p2pfl.core.generations import is_behind
 from p2pfl.core.membership.peer_table import Peer
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.node_state import NodeState
 from p2pfl.core.results.provenance import (
     DAY_S,
     HISTORY,
@@ -107,7 +108,7 @@ class SharedModel:
         score = before.score and replace(before.score, is_exact=False)
         self.scores = {LATEST: before.own_score, before.present: score}
         state.new_data_age = min(before.new_data_age, state.age)
-        self.has_untrained_data = before.data_mark not in ("", self._data_mark())
+        self.has_untrained_data = before.node_state.data_mark not in ("", self._data_mark())
         self._unmixed_since: int | None = None
         self._is_written = False
         self._is_together = model is not None and saved.provenance.is_shared
@@ -127,7 +128,7 @@ class SharedModel:
             writer=writer,
             copy_mean=self._copy_to_teach,
         )
-        self.teachers.restore(before.teacher, before.kept_classes)
+        self.teachers.restore(before.node_state.teacher, before.node_state.kept_classes)
 
     def _data_mark(self) -> str:
         learner = self._learner
@@ -215,11 +216,13 @@ class SharedModel:
             run=self.record.run,
             has_mean=has_mean,
             new_data_age=self._state.new_data_age,
-            data_mark=self._data_mark(),
             own_score=self.scores[LATEST] if has_mean else None,
             is_of_gossip_loop=self._learner.is_loop and not self.has_common_end,
-            retirements=tuple(self.record.retirements.values()),
-            excluded=self.record.excluded,
+            node_state=NodeState(
+                data_mark=self._data_mark(),
+                retirements=tuple(self.record.retirements.values()),
+                excluded=self.record.excluded,
+            ),
         )
 
     def _has_mean(self) -> bool:
@@ -340,8 +343,7 @@ class SharedModel:
     async def with_absences(self, checkpoint: Provenance) -> Provenance:
         """Add the record and the teacher to a checkpoint's description."""
         teacher = await self.teachers.save()
-        return replace(
-            checkpoint,
+        return checkpoint.with_node_state(
             members=self.record.saved(self._classes, self._clock()),
             teacher=teacher,
             kept_classes=self.teachers.kept_classes,

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl.build import retiring
-from p2pfl.core.results.provenance import KnownMember, Provenance
+from p2pfl.core.results.node_state import KnownMember
+from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError
 
 OLD, NEW = "1" * 32, "2" * 32
@@ -16,7 +17,9 @@ def test_a_denied_name_does_not_pass_to_a_successor_nor_stop_the_start(
 ):
     def denied(word, *excluded):
         members = tuple(KnownMember(node, "pi", 0, "", "") for node in (OLD, NEW))
-        latest = SimpleNamespace(provenance=Provenance(0, 0, members=members, excluded=excluded))
+        latest = SimpleNamespace(
+            provenance=Provenance(0, 0).with_node_state(members=members, excluded=excluded)
+        )
         monkeypatch.setattr(retiring, "list_models", lambda _: SimpleNamespace(latest=latest))
         return retiring.denied_ids([word], tmp_path)
 

@@ -5,7 +5,6 @@
 
 import json
 import runpy
-from dataclasses import asdict
 from pathlib import Path
 
 import numpy as np
@@ -14,6 +13,7 @@ from safetensors.numpy import load_file
 
 import p2pfl
 from p2pfl.lan.storage.checkpoint_file import NEWEST, newest, read_about
+from p2pfl.lan.storage.provenance_text import stored_fields
 from tests.cli.commands import output
 from tests.compat.test_results import NORTH, assert_kept
 
@@ -30,7 +30,7 @@ def test_a_checkpoint_is_read_with_its_correction_its_members_and_its_time(relea
     written = json.loads(read_about(STATE / NEWEST)["provenance"])
     assert sorted(one["name"] for one in written["members"]) == ["south", "west"]
     assert written["training_time"][0] > 0
-    assert_kept(written, json.loads(json.dumps(asdict(saved.provenance))))
+    assert_kept(written, json.loads(json.dumps(stored_fields(saved.provenance))))
 
 
 def test_it_exports_the_model_that_it_did(release):
@@ -48,7 +48,7 @@ async def test_a_node_goes_on_keeping_the_classes_of_those_who_are_away(release)
         await running.stopped()
         assert running.node.learner._teacher.classes.tolist() == [False, True, True]
     stated = [
-        {one.name: one.stated for one in saved.provenance.members}
+        {one.name: one.stated for one in saved.provenance.node_state.members}
         for saved in (before, newest(STATE).saved)
     ]
     assert stated[0] == stated[1]

@@ -7,7 +7,6 @@ Each of four sites had one class. South was retired and came back, west was reti
 
 import json
 import runpy
-from dataclasses import asdict
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +16,7 @@ from safetensors.numpy import load_file
 import p2pfl
 from p2pfl.core.generations import generation_of
 from p2pfl.lan.storage.checkpoint_file import NEWEST, newest, read_about
+from p2pfl.lan.storage.provenance_text import stored_fields
 from p2pfl.lan.storage.state_files import noted_in
 from p2pfl.node.peers.peering import Peering
 from tests.cli.commands import json_output, output
@@ -35,7 +35,7 @@ def test_a_checkpoint_is_read_with_every_field(release, state):
     assert returns == {"south": True, "west": False}
     assert written["baseline"]["peaks"]
     provenance = newest(MEMBERS / state).saved.provenance
-    assert_kept(written, json.loads(json.dumps(asdict(provenance))))
+    assert_kept(written, json.loads(json.dumps(stored_fields(provenance))))
 
 
 @each_state
@@ -90,15 +90,15 @@ def start_north(monkeypatch):
 async def test_a_node_goes_on_with_its_teacher_and_its_retirements(release, start_north):
     state = MEMBERS / "absent"
     before = newest(state).saved.provenance
-    stored = load_file(state / f"models/{before.teacher}.safetensors")
+    stored = load_file(state / f"models/{before.node_state.teacher}.safetensors")
     async with start_north("absent") as running:
         await running.stopped()
         teacher = running.node.learner._teacher
     assert teacher.classes.tolist() == [False, False, False, True]
     assert np.array_equal(teacher.weights, np.append(stored["weight"], stored["bias"]))
     after = newest(state).saved.provenance
-    assert (after.retired, after.kept_classes) == (["west"], (3,))
-    assert after.baseline.at == before.baseline.at
+    assert (after.retired, after.node_state.kept_classes) == (["west"], (3,))
+    assert after.node_state.baseline.at == before.node_state.baseline.at
 
 
 @pytest.mark.slow

@@ -9,7 +9,8 @@ import pytest
 
 from p2pfl.build.serving import Serving
 from p2pfl.core.durations import CostPause
-from p2pfl.core.results.provenance import Provenance, Score, choose
+from p2pfl.core.results.provenance import Provenance, choose
+from p2pfl.core.results.score import Score
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.learning.numpy_learner import MLP

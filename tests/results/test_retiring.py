@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.build.retiring import retire
 from p2pfl.cli.inspect import format_status
-from p2pfl.core.results.provenance import Retirement
+from p2pfl.core.results.node_state import Retirement
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Revocation
 from p2pfl.errors import ConfigError

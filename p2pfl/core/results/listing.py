@@ -176,7 +176,7 @@ class Listing:
 
 def with_newest_score(model: Listed, checkpoint: Listed | None) -> Listed:
     """Give the best model the score that its node has last measured, which a checkpoint holds."""
-    baseline = checkpoint.provenance.baseline if checkpoint else None
+    baseline = checkpoint.provenance.node_state.baseline if checkpoint else None
     if baseline is None or model.reason != BEST or baseline.at != model.provenance.at:
         return model
     return replace(model, provenance=replace(model.provenance, score=baseline.score))

@@ -13,12 +13,12 @@ from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from typing import Annotated, NamedTuple
+from typing import Any, NamedTuple
 
 from p2pfl.core.generations import NEGLIGIBLE_AGE, generation_of, is_behind, steps_of
-from p2pfl.core.results.seal import Name, Seal, pack, unpack_seal
-from p2pfl.core.wire.fields import flag
-from p2pfl.core.wire.messages import Age, NodeId
+from p2pfl.core.results.node_state import NodeState
+from p2pfl.core.results.score import Score
+from p2pfl.core.results.seal import Seal, pack, unpack_seal
 from p2pfl.errors import WireError
 from p2pfl.support.units import list_text
 from p2pfl.support.wall_clock import elapsed_s
@@ -43,74 +43,6 @@ SETTLING_STEPS = 800
 """After sites have come together or have got new data; before, the model may not know all data."""
 _MOMENT_SHARE = 0.1
 _MOMENT_STEPS = 50
-
-
-@dataclass(frozen=True, slots=True)
-class Score:
-    """The quality of a model on its node's test data.
-
-    Attributes:
-        accuracy, loss: None where not known.
-        samples: of the test data; 0 if not known.
-        is_exact: measured on these very weights; else on those of the evaluation before them.
-        has_all_classes: the test data hold every class in a fair share, so they show forgetting.
-        is_private: it must not leave the device, nor decide anything that does.
-        age: of the weights that were measured, unless `is_exact`; p2pfl 0.6 did not store it.
-        test_set: tells the versions of the node's test data apart; 0 if not known, as in a loop.
-    """
-
-    accuracy: float | None
-    loss: float | None
-    samples: int = 0
-    is_exact: bool = True
-    has_all_classes: bool = False
-    is_private: bool = False
-    age: int | None = None
-    test_set: float = 0.0
-
-    def __str__(self) -> str:
-        text = f"loss {self.loss:.3g}" if self.accuracy is None else f"accuracy {self.accuracy:.3f}"
-        if self.is_exact:
-            return text
-        when = "an earlier age" if self.age is None else f"age {steps_of(self.age):,}"
-        return f"{text} at {when}"
-
-    def is_comparable(self, other: Score) -> bool:
-        """Whether both are the same figure on, as far as is known, the same test data."""
-        if self.test_set and other.test_set and self.test_set != other.test_set:
-            return False
-        return self.samples == other.samples and (self.accuracy is None) == (other.accuracy is None)
-
-    def beats(self, other: Score) -> bool:
-        """Whether this is better than a comparable score: by accuracy, then by loss."""
-        if self.accuracy is not None and other.accuracy not in (None, self.accuracy):
-            return self.accuracy > (other.accuracy or 0.0)
-        return self.loss is not None and other.loss is not None and self.loss < other.loss
-
-
-@dataclass(frozen=True, slots=True)
-class Baseline:
-    """The best model as a checkpoint knows it, from which a fall of the score is measured.
-
-    Attributes:
-        at: that of the model's provenance.
-        score: on the newest test data. It replaces the one in the model's file.
-        chosen_with: its score when it became the best.
-        narrow_accuracy: goes with `score`, as in `Evaluation`.
-        peaks: the best medians of the score and of the narrow accuracy, on the same rows.
-        has_fallen: the score has fallen since the model was chosen, and nothing has been restored.
-        warning: about a fall that still lasts.
-        present: the score of the node's present model, when it was last compared.
-    """
-
-    at: float
-    score: Score
-    chosen_with: Score
-    narrow_accuracy: float | None = None
-    peaks: tuple[float, float] | None = None
-    has_fallen: bool = False
-    warning: str = ""
-    present: Score | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,42 +104,6 @@ def decode_seal(record: str) -> Seal:
 
 
 @dataclass(frozen=True, slots=True)
-class KnownMember:
-    """A peer that last trained `away_s` ago, and what it `stated` of this layout's classes."""
-
-    node: str
-    name: str
-    away_s: float
-    layout: str
-    stated: str
-    date: float = 0.0
-    was_present: bool = False
-    is_given_up: bool = False
-    can_seal: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Retirement:
-    """An operator has said that a member has gone for good; see `results/retiring.py`."""
-
-    node: NodeId
-    name: Name
-    version: Age
-    has_returned: Annotated[bool, flag] = False
-
-
-@dataclass(frozen=True, slots=True)
-class Denial:
-    """An operator has shut a member out, at the node named `by`; see `results/denying.py`."""
-
-    node: NodeId
-    name: Name
-    version: Age
-    by: Name
-    is_lifted: Annotated[bool, flag] = False
-
-
-@dataclass(frozen=True, slots=True)
 class Provenance:
     """When a model was taken, who trained it, and how good it is.
 
@@ -229,13 +125,7 @@ class Provenance:
         is_former_best: it was the best before its node's program began anew from its own weights.
         score_history: what a script has pooled in that run; see `updates/reporting`.
         new_data_age: the age at which a member last got new training data; 0 if none has.
-        data_mark: tells at a restart whether the node's training data have changed; never sent.
-        training_time: in a checkpoint of gossip, what `TrainingTime.saved` has returned.
-        members: in such a checkpoint, the record of `results/rules/members.py`.
-        teacher, kept_classes: there too, the id of a kept model, and the classes that it teaches.
-        retirements, excluded: those that the record had, and the ids for which it did not wait.
-        denials: those that the record had.
-        baseline: in a checkpoint; never sent.
+        node_state: that of the node which took it, at that time.
     """
 
     at: float
@@ -255,22 +145,14 @@ class Provenance:
     is_former_best: bool = False
     score_history: str = ""
     new_data_age: int = 0
-    data_mark: str = ""
-    training_time: tuple[float, Mapping[str, float]] | None = None
-    members: tuple[KnownMember, ...] = ()
-    teacher: str = ""
-    kept_classes: tuple[int, ...] = ()
-    retirements: tuple[Retirement, ...] = ()
-    excluded: tuple[str, ...] = ()
-    baseline: Baseline | None = None
-    denials: tuple[Denial, ...] = ()
+    node_state: NodeState = field(default=NodeState(), kw_only=True)
 
     @property
     def retired(self) -> list[str]:
         """The sorted names of the members that had been retired when it was taken."""
         if self.sealed is not None and (seal := self.sealed.seal) is not None:
             return seal.retired
-        return sorted(one.name for one in self.retirements if not one.has_returned)
+        return sorted(one.name for one in self.node_state.retirements if not one.has_returned)
 
     @property
     def present(self) -> str:
@@ -288,6 +170,10 @@ class Provenance:
         if self.has_mean and name == LATEST:
             score = None  # each exchange moves the own model by points, so `own_score` is not its
         return replace(self, score=score, has_mean=False, own_score=None, is_churning=False)
+
+    def with_node_state(self, **changes: Any) -> Provenance:
+        """Return it with other values for these fields of `node_state`."""
+        return replace(self, node_state=replace(self.node_state, **changes))
 
     @property
     def is_shared(self) -> bool:
@@ -378,8 +264,9 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
         return False  # its user has restored another model
     if sealed.sealed is not None and sealed.sealed.is_agreed:
         return True
-    seal = sealed.sealed.seal if sealed.sealed and latest.excluded else None
-    if seal and latest.at > sealed.at and seal.candidate.roster.keys() & latest.excluded:
+    excluded = latest.node_state.excluded
+    seal = sealed.sealed.seal if sealed.sealed and excluded else None
+    if seal and latest.at > sealed.at and seal.candidate.roster.keys() & excluded:
         return False  # those who are left may be too few to make another
     if sealed.age < latest.new_data_age or (latest.has_drifted and _lacks_new_data(sealed, latest)):
         return False

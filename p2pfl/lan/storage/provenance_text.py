@@ -7,14 +7,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
+from typing import Any
 
 from pydantic import TypeAdapter
 
+from p2pfl.core.results.node_state import NodeState
 from p2pfl.core.results.provenance import Provenance, decode_seal
 from p2pfl.errors import WireError
 
 KEY = "provenance"
-"""JSON with the fields of `Provenance`; unknown ones are ignored. p2pfl 0.2 did not write it."""
+"""JSON with the `stored_fields`; unknown ones are ignored. p2pfl 0.2 did not write it."""
 MODEL_ID = "model_id"
 SEAL = "seal"
 """In the metadata of a sealed model that was chosen or exported; see `provenance.Sealed`."""
@@ -22,11 +24,19 @@ SIGNED = "signed"
 """Beside `SEAL`: "yes" if the sites have signed it with their keys, and "no" in an open swarm."""
 
 _ADAPTER = TypeAdapter(Provenance)
+_NODE_STATE_ADAPTER = TypeAdapter(NodeState)
 
 
 def encode(provenance: Provenance) -> str:
     """Return the value of `KEY`."""
-    return json.dumps(asdict(provenance))
+    return json.dumps(stored_fields(provenance))
+
+
+def stored_fields(provenance: Provenance) -> dict[str, Any]:
+    """Return its fields and those of its node's state side by side, as every release reads them."""
+    fields = asdict(provenance)
+    node_state: dict[str, Any] = fields.pop("node_state")
+    return fields | node_state
 
 
 def decode(about: Mapping[str, str]) -> Provenance:
@@ -36,7 +46,8 @@ def decode(about: Mapping[str, str]) -> Provenance:
         ValueError, LookupError: the metadata are damaged.
     """
     if KEY in about:
-        return _ADAPTER.validate_json(about[KEY])
+        of_model = _ADAPTER.validate_json(about[KEY])
+        return replace(of_model, node_state=_NODE_STATE_ADAPTER.validate_json(about[KEY]))
     at = 0.0
     with suppress(KeyError):
         at = datetime.fromisoformat(about["saved_at"]).timestamp()

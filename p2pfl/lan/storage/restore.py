@@ -80,7 +80,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> Provenance |
     provenance = replace(
         chosen.saved.provenance, at=at, clock_at=time.time(), age=age, steps_apart=0, sealed=None
     )
-    provenance = replace(provenance, teacher="")  # it may be as spoilt as what is replaced
+    provenance = provenance.with_node_state(teacher="")  # it may be as spoilt as what is replaced
     saved = replace(chosen.saved, age=age, provenance=provenance, is_last=True)
     replaced = None
     with suppress(StateError):  # a damaged checkpoint is a reason to restore
@@ -90,14 +90,12 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile) -> Provenance |
             keep_copy(state_dir, latest, latest.saved, HISTORY)
             own = latest.saved
             saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
-            members, retirements = own.provenance.members, own.provenance.retirements
-            provenance = replace(provenance, members=members, retirements=retirements)
-            provenance = replace(provenance, denials=own.provenance.denials)
-            if baseline := replaced.baseline:
+            of_node = replace(replaced.node_state, teacher="", kept_classes=(), training_time=None)
+            if baseline := replaced.node_state.baseline:
                 # the checkpoint's own score is older if it has just lost its estimate of the mean
                 replaced = replace(replaced, score=baseline.present or replaced.score)
                 baseline = replace(baseline, has_fallen=False, warning="", present=None)
-            provenance = replace(provenance, baseline=baseline)
+            provenance = replace(provenance, node_state=replace(of_node, baseline=baseline))
             saved = replace(saved, provenance=provenance)
     with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:
         chosen.write_as(file, saved, {})

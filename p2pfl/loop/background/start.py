@@ -160,10 +160,12 @@ class LoopStart:
         provenance = Provenance(models.now(), self._age, clock_at=models.today())
         own = self._learner.initial()
         if saved is not None:  # who belongs to the swarm does not depend on the weights
-            provenance = replace(provenance, retirements=saved.provenance.retirements)
-            provenance = replace(provenance, denials=saved.provenance.denials)
-            if provenance.age:
-                provenance = replace(provenance, members=saved.provenance.members)
+            known = saved.provenance.node_state
+            provenance = provenance.with_node_state(
+                retirements=known.retirements,
+                denials=known.denials,
+                members=known.members if provenance.age else (),
+            )
         start = Checkpoint(own, None, None, self._age, 0, 0, provenance=provenance)
         if not self._age:  # else a trainer resumes, and does not tell where its steps began
             is_continued = saved is not None and np.allclose(_sample(own), _sample(saved.weights))

@@ -24,7 +24,8 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from p2pfl.core.membership.peer_table import Peer, PeerTable
-from p2pfl.core.results.provenance import DAY_S, KnownMember, Provenance, Retirement
+from p2pfl.core.results.node_state import KnownMember, Retirement
+from p2pfl.core.results.provenance import DAY_S, Provenance
 
 GIVEN_UP_S = 7 * DAY_S
 """So long are a member's classes kept. Serving waits a day, which would not outlast a weekend."""
@@ -284,11 +285,11 @@ class MemberRecord:
         Args:
             layouts: those of `saved` under which a member's counts are of the present classes.
         """
-        self.run, self.excluded = saved.run, saved.excluded
-        self.retirements = {one.node: one for one in saved.retirements}
-        if saved.members:  # so it is no newcomer, and takes nobody's name
+        self.run, self.excluded = saved.run, saved.node_state.excluded
+        self.retirements = {one.node: one for one in saved.node_state.retirements}
+        if saved.node_state.members:  # so it is no newcomer, and takes nobody's name
             self.known[self.me].joined_at = -math.inf
-        for kept in saved.members:
+        for kept in saved.node_state.members:
             one = self.member(kept.node)
             one.name, one.joined_at, one.trained_at = kept.name, -math.inf, now - kept.away_s
             one.date, one.is_given_up = kept.date or saved.date - kept.away_s, kept.is_given_up

@@ -16,7 +16,8 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from p2pfl.core.events import CHANCE, FALL
-from p2pfl.core.results.provenance import Baseline, Score
+from p2pfl.core.results.node_state import Baseline
+from p2pfl.core.results.score import Score
 from p2pfl.results.rules.members import Change
 from p2pfl.support.units import duration_text, list_text
 

@@ -1,5 +1,7 @@
 """When a seal gives way to a later model."""
 
+from dataclasses import replace
+
 import pytest
 
 from p2pfl.core.results.provenance import SEALED, Provenance, choose
@@ -12,3 +14,8 @@ def test_a_seal_gives_way_to_more_members_or_to_twice_the_training(members, age,
     sealed = Provenance(100.0, 1000, {"a": "a", "b": "b"})
     later = Provenance(200.0, age, {name: name for name in members})
     assert (choose(later, later, None, sealed).name == SEALED) == stays
+
+
+def test_a_released_program_gives_and_reads_the_state_of_the_node_as_before():
+    old = replace(Provenance(1.0, 2, teacher="abc"), excluded=("a",))
+    assert (old.teacher, old.excluded) == (old.node_state.teacher, ("a",)) == ("abc", ("a",))

@@ -9,7 +9,8 @@ import pytest
 
 from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.core.results.provenance import Provenance, Score, Sealed
+from p2pfl.core.results.provenance import Provenance, Sealed
+from p2pfl.core.results.score import Score
 from p2pfl.errors import StateError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints

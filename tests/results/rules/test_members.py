@@ -33,7 +33,9 @@ def test_a_member_stays_given_up_over_a_restart_whatever_peers_say_until_it_trai
     before, swarm = Watched("abc"), Watched("ab")
     before.now += GIVEN_UP_S
     before.after(1, silent="c")
-    saved = Provenance(0, 0, members=before.contributors.record.saved("", before.now))
+    saved = Provenance(0, 0).with_node_state(
+        members=before.contributors.record.saved("", before.now)
+    )
     record = swarm.contributors.record
     record.restore(saved, [""], swarm.now)
     swarm.peers.present = lambda: ["a", "b"]

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfl.core.results.provenance import Score
+from p2pfl.core.results.score import Score
 from p2pfl.products.tables.model.scores import evaluate
 from p2pfl.results.rules.score_watch import FALL, ScoreWatch
 

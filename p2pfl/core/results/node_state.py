@@ -1,0 +1,101 @@
+"""What a node knows of itself and its swarm, whichever model it trains.
+
+It is stored beside a model's provenance, and stays when a restore replaces that model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Annotated
+
+from p2pfl.core.results.score import Score
+from p2pfl.core.results.seal import Name
+from p2pfl.core.wire.fields import flag
+from p2pfl.core.wire.messages import Age, NodeId
+
+
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """The best model as a checkpoint knows it, from which a fall of the score is measured.
+
+    Attributes:
+        at: that of the model's provenance.
+        score: on the newest test data. It replaces the one in the model's file.
+        chosen_with: its score when it became the best.
+        narrow_accuracy: goes with `score`, as in `Evaluation`.
+        peaks: the best medians of the score and of the narrow accuracy, on the same rows.
+        has_fallen: the score has fallen since the model was chosen, and nothing has been restored.
+        warning: about a fall that still lasts.
+        present: the score of the node's present model, when it was last compared.
+    """
+
+    at: float
+    score: Score
+    chosen_with: Score
+    narrow_accuracy: float | None = None
+    peaks: tuple[float, float] | None = None
+    has_fallen: bool = False
+    warning: str = ""
+    present: Score | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class KnownMember:
+    """A peer that last trained `away_s` ago, and what it `stated` of this layout's classes."""
+
+    node: str
+    name: str
+    away_s: float
+    layout: str
+    stated: str
+    date: float = 0.0
+    was_present: bool = False
+    is_given_up: bool = False
+    can_seal: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Retirement:
+    """An operator has said that a member has gone for good; see `results/retiring.py`."""
+
+    node: NodeId
+    name: Name
+    version: Age
+    has_returned: Annotated[bool, flag] = False
+
+
+@dataclass(frozen=True, slots=True)
+class Denial:
+    """An operator has shut a member out, at the node named `by`; see `results/denying.py`."""
+
+    node: NodeId
+    name: Name
+    version: Age
+    by: Name
+    is_lifted: Annotated[bool, flag] = False
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """A checkpoint of gossip has all of it, and a kept model only who was retired or excluded.
+
+    Attributes:
+        data_mark: tells at a restart whether the node's training data have changed; never sent.
+        training_time: what `TrainingTime.saved` has returned.
+        members: the record of `results/rules/members.py`.
+        teacher, kept_classes: the id of a kept model, and the classes that it teaches.
+        retirements, denials: those that the record had.
+        excluded: the ids for which it did not wait.
+        baseline: never sent.
+    """
+
+    data_mark: str = ""
+    training_time: tuple[float, Mapping[str, float]] | None = None
+    members: tuple[KnownMember, ...] = ()
+    teacher: str = ""
+    kept_classes: tuple[int, ...] = ()
+    retirements: tuple[Retirement, ...] = ()
+    excluded: tuple[str, ...] = ()
+    baseline: Baseline | None = None
+    denials: tuple[Denial, ...] = ()
