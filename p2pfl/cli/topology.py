@@ -131,9 +131,9 @@ def resolve_rule(text: str) -> tuple[Rule, str]:
         ConfigError: neither a rule nor a file, or a mistake in it.
     """
     from p2pfl.core.topology import parse_rule
-    from p2pfl.lan.topology_files import load_rule, read_rule
+    from p2pfl.lan.topology_files import is_topology_file, load_rule, read_rule
 
-    if text.lower().endswith(TOPOLOGY_ENDINGS):
+    if is_topology_file(text):
         return load_rule(text), Path(text).stem
     try:
         rule = parse_rule(text)

@@ -201,8 +201,8 @@ def parse_rule(text: str) -> Rule:
     name, number = (match[1], int(match[2])) if match else (text, None)
     if name not in RULES and _OTHER_FILE.search(text):
         raise ConfigError(
-            f"{text}: a topology file must be TOML (.toml) or GraphML (.graphml); "
-            "convert it, for example with networkx.write_graphml"
+            f"{text}: a topology file must be TOML (.toml) or GraphML (.graphml), or end in .gml, "
+            ".json, .csv or .edgelist; convert it, for example with networkx.write_graphml"
         )
     return with_parameter(name, number, f"neighbour rule '{text}'")
 

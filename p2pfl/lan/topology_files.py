@@ -1,4 +1,4 @@
-"""Reads topology rules from TOML and GraphML files.
+"""Reads topology rules from TOML files, and from the graph files of `graph_files.py`.
 
 networkx is imported lazily, to keep a node's start fast.
 """
@@ -7,26 +7,26 @@ from __future__ import annotations
 
 import difflib
 import logging
-import re
 from collections.abc import Mapping
 from functools import cache, lru_cache
-from io import BytesIO
 from os.path import isfile
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.topology import RULES, Rule, edges, parse_rule, with_parameter
+from p2pfl.core.topology import EDGES, RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
-from p2pfl.support.decoding import decode_text
 from p2pfl.support.files import read_bounded
 from p2pfl.support.text import nfc
 from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name, parse_toml
+
+if TYPE_CHECKING:
+    import networkx as nx
 
 log = logging.getLogger(__name__)
 
 
 def load_rule(text: str) -> Rule:
-    """Parse `text` as a rule, or read it as a file if it ends in `.toml` or `.graphml`.
+    """Parse `text` as a rule, or read it as a file if `is_topology_file` says so.
 
     A file that is not there may be one that comes with p2pfl, with or without `topologies/`.
 
@@ -37,11 +37,11 @@ def load_rule(text: str) -> Rule:
 
 
 def load_labels(text: str) -> Mapping[str, str]:
-    """Return the labels by vertex, if `text` names a GraphML file that `load_rule` reads."""
-    if not text.lower().endswith(".graphml"):
+    """Return the labels by vertex, if `text` names a graph file that `load_rule` reads."""
+    if not is_topology_file(text) or text.lower().endswith(".toml"):
         return {}
     path = _located(text)
-    return _graphml(read_bounded(path), path.name)[1]
+    return _graph_file(read_bounded(path), path.name)[1]
 
 
 def _located(text: str) -> Path:
@@ -52,16 +52,16 @@ def _located(text: str) -> Path:
 
 
 def is_topology_file(text: str) -> bool:
-    """Whether `text` ends in `.toml` or `.graphml`, in any letter case."""
-    return text.lower().endswith(TOPOLOGY_ENDINGS)
+    """Whether `text` has one of `TOPOLOGY_ENDINGS`, in any letter case, and lists no links."""
+    return text.lower().endswith(TOPOLOGY_ENDINGS) and not text.startswith(EDGES)
 
 
 def read_rule(path: Path) -> Rule:
     """Read a topology file.
 
     TOML: `rule = "torus"` with its parameter under its own name (`columns = 4`), or
-    `edges = [["a", "b"], ...]` with ids or names; `description` is free text. GraphML: an
-    undirected graph whose node ids are ids or names.
+    `edges = [["a", "b"], ...]` with ids or names; `description` is free text. Any other
+    format: a graph with mutual links, whose vertices are ids or names.
 
     Raises:
         ConfigError: naming the file, the key, its value and what is allowed.
@@ -75,10 +75,10 @@ def read_rule(path: Path) -> Rule:
 def description(path: Path) -> str:
     """Return a topology file's description as one line; empty if it has none.
 
-    TOML: the key `description`. GraphML: the attribute `description` of the graph.
+    TOML: the key `description`. Other formats: the attribute `description` of the graph.
 
     Raises:
-        ConfigError: the file cannot be read, or is neither TOML nor GraphML.
+        ConfigError: the file cannot be read, or is not of the format that its name says.
     """
     try:
         text = _table(path).get("description")
@@ -95,8 +95,8 @@ def _table(path: Path) -> dict[str, Any]:
     except ValueError as error:
         # an invalid path, such as one with a NUL byte
         raise ConfigError(f"cannot be read: {error}") from None
-    if path.suffix.lower() == ".graphml":
-        return _graphml(content, path.name)[0]
+    if path.suffix.lower() in set(TOPOLOGY_ENDINGS) - {".toml"}:
+        return _graph_file(content, path.name)[0]
     return parse_toml(content)
 
 
@@ -136,27 +136,19 @@ def _reject_unknown(values: Mapping[str, Any], allowed: list[str]) -> None:
 
 
 @lru_cache(maxsize=4)  # a scenario asks many times
-def _graphml(content: bytes, name: str) -> tuple[dict[str, Any], dict[str, str]]:
-    """Convert GraphML to the table that the equivalent TOML file would give, and its labels."""
+def _graph_file(content: bytes, name: str) -> tuple[dict[str, Any], dict[str, str]]:
+    """Convert a graph file to the table that the equivalent TOML file would give, and labels."""
     import networkx as nx
 
-    try:
-        graph = nx.read_graphml(BytesIO(_as_xml(content)))
-    except (nx.NetworkXError, SyntaxError, LookupError, ValueError) as error:
-        # a damaged XML file is a SyntaxError to the parser, an unknown encoding a LookupError
-        raise ConfigError(f"not GraphML: {error}") from None
-    except RecursionError:
-        raise ConfigError("its groups are nested too deeply; save it without groups") from None
-    if graph.is_directed():
-        raise ConfigError(
-            "the graph is directed, neighbours must be mutual: edgedefault=undirected"
-        )
-    if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
+    from p2pfl.lan.graph_files import READERS
+
+    drawn = READERS["." + name.lower().rpartition(".")[2]](content)
+    graph = simple_graph(drawn)
+    if has_weights(drawn):
         _warn_once(f"{name}: the weights of its links are not used; see gossip.mixing_rule")
     if lone := list(nx.isolates(graph)):
         _warn_once(f"{name}: nodes without a link are left out: {len(lone)}, such as {lone[0]!r}")
-    # networkx calls the nodes of a grid "(0, 1)", and a comma separates links
-    vertices = {node: nfc(str(node).replace(", ", " ")) for node in graph}
+    vertices = {node: nfc(vertex_name(node)) for node in graph}
     links = [[vertices[end] for end in link] for link in graph.edges()]
     labels = {
         vertices[node]: nfc(" ".join(str(value).split()))
@@ -167,14 +159,35 @@ def _graphml(content: bytes, name: str) -> tuple[dict[str, Any], dict[str, str]]
     return {"edges": links, "description": graph.graph.get("description")}, labels
 
 
+def simple_graph(graph: nx.Graph) -> nx.Graph:
+    """Return an undirected copy without self-loops, in which a doubled link counts once.
+
+    Raises:
+        ConfigError: an arrow has no counterpart.
+    """
+    import networkx as nx
+
+    for a, b in graph.edges():
+        if not graph.has_edge(b, a):
+            raise ConfigError(
+                f"the graph is directed: {a} is linked to {b}, but not {b} to {a}; links must be "
+                "mutual"
+            )
+    simple = nx.Graph(graph)
+    simple.remove_edges_from(list(nx.selfloop_edges(simple)))
+    return simple
+
+
+def has_weights(graph: nx.Graph) -> bool:
+    """Whether a link between two vertices has a weight other than 1."""
+    return any(a != b and weight != 1 for a, b, weight in graph.edges(data="weight", default=1))
+
+
+def vertex_name(vertex: object) -> str:
+    """Name a vertex for a rule, where a comma separates links; a grid's "(0, 1)" is "(0 1)"."""
+    return str(vertex).replace(", ", " ")
+
+
 @cache
 def _warn_once(text: str) -> None:
     log.warning("%s", text)
-
-
-def _as_xml(content: bytes) -> bytes:
-    """Recode to UTF-8, as editors change a file's encoding but not its declaration."""
-    declared = re.match(rb"<\?xml[^>]*encoding=[\"'](?!utf)", content, re.IGNORECASE)
-    if declared:
-        return content
-    return re.sub(r"\A\s*<\?xml[^>]*>", "", decode_text(content)).encode()

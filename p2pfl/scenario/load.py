@@ -32,11 +32,11 @@ from p2pfl.scenario.spec.labels import vertex_indices
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.setting import names_table
 from p2pfl.support.files import read_bounded
-from p2pfl.support.toml import files_by_name, parse_toml
+from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name, parse_toml
 
 log = logging.getLogger(__name__)
 
-_FILES = (".py", ".csv", ".tsv", ".txt", ".toml", ".graphml")
+_FILES = (".py", ".csv", ".tsv", ".txt", *TOPOLOGY_ENDINGS)
 _registering: set[Path] = set()
 """Scripts that have added to a registry; run again, they may only replace what they added."""
 

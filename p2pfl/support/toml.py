@@ -40,7 +40,17 @@ _SLIPS = {
 }
 """What people type by mistake, and how to say so without repeating the line: it may be secret."""
 
-TOPOLOGY_ENDINGS = (".toml", ".graphml")
+TOPOLOGY_ENDINGS = (
+    ".toml",
+    ".graphml",
+    ".gml",
+    ".json",
+    ".csv",
+    ".tsv",
+    ".edgelist",
+    ".edges",
+    ".txt",
+)
 _SHIPPED = Path(__file__).parents[1] / "shipped"
 """Where an installed package has the folders that lie beside the package in a clone."""
 

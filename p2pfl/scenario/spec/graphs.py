@@ -11,6 +11,7 @@ import numpy as np
 
 from p2pfl.core.topology import edges
 from p2pfl.errors import ConfigError
+from p2pfl.lan.topology_files import has_weights, simple_graph, vertex_name
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -33,18 +34,14 @@ def topology_text(topology: object) -> str:
         return os.fsdecode(topology)
     import networkx as nx
 
-    graph = topology if isinstance(topology, nx.Graph) else _graph_of(topology)
-    for a, b in graph.edges():
-        if not graph.has_edge(b, a):
-            raise ValueError(f"{a} is linked to {b}, but not {b} to {a}; links must be mutual")
-    graph = nx.Graph(graph)
-    graph.remove_edges_from(list(nx.selfloop_edges(graph)))
-    for vertex in nx.isolates(graph):
-        raise ValueError(f"the vertex {vertex} has no link; the graph must be connected")
-    if any(weight != 1 for *_, weight in graph.edges(data="weight", default=1)):
-        log.warning("topology: the weights of its links are not used; see gossip.mixing_rule")
-    try:  # networkx calls the vertices of a grid "(0, 1)", and a comma separates links
-        return edges([str(end).replace(", ", " ") for end in link] for link in graph.edges()).text
+    given = topology if isinstance(topology, nx.Graph) else _graph_of(topology)
+    try:
+        graph = simple_graph(given)
+        for vertex in nx.isolates(graph):
+            raise ValueError(f"the vertex {vertex} has no link; the graph must be connected")
+        if has_weights(given):
+            log.warning("topology: the weights of its links are not used; see gossip.mixing_rule")
+        return edges([vertex_name(end) for end in link] for link in graph.edges()).text
     except ConfigError as error:
         raise ValueError(str(error)) from None
 
