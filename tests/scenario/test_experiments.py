@@ -220,6 +220,14 @@ def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected)
     assert all(words in note for words, note in zip(expected, row.notes, strict=True))
 
 
+@pytest.mark.parametrize("change", ["preset=ad-psgd", "train.drift_correction=false"])
+def test_kept_runs_that_had_no_drift_correction_are_not_said_to_have_it(change):
+    sweep = plan_sweep("apart.py", [change])
+    summary = {"versions": {"p2pfl": "0.14.0"}, "figures": {}, "wall_s": 1, "ok": True}
+    (row,) = sweep_table.rows(sweep, {run.id: summary for run in sweep.runs})
+    assert row.notes == ()
+
+
 @pytest.mark.slow
 def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only(caplog):
     Path("knobs.py").write_text("ROWS = 40")

@@ -200,7 +200,7 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
                 "runs of 0.13 treat absences and BatchNorm differently; a new --out computes them "
                 "anew"
             )
-        elif any(is_before((0, 15), one) for one in summaries):
+        elif any(_had_drift_correction(cell, one) for one in summaries):
             said.append(
                 "runs of 0.14 gossip with the drift correction; a new --out computes them anew"
             )
@@ -218,6 +218,15 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             )
         )
     return found
+
+
+def _had_drift_correction(cell: Cell, summary: Summary) -> bool:
+    """Whether a run has the drift correction only because it was the default before 0.15."""
+    node = cell.scenario.node
+    # ad-psgd, privacy and robust mode take plain steps, and had no correction either
+    is_by_default = node.train.is_auto("drift_correction") and node.momentum > 0
+    is_by_epochs = "ended_s" in summary and cell.scenario.program is None
+    return is_before((0, 15), summary) and is_by_default and not is_by_epochs
 
 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:
