@@ -60,7 +60,7 @@ class Swarm:
         nodes: the number of nodes; all start at once.
         seed: seeds all randomness.
         partition: how the training data are split between them; by default "dirichlet:0.1", or
-            "iid" if there are no classes.
+            "iid" if there are no classes. It wins over the key of that name in `task`.
         label: the column of a table to predict.
         tables: further tables of the scenario: `network={"loss_probability": 0.1}`. `duration`
             holds unless `run` is called. `expect` must hold whenever a figure is read, and when
@@ -89,7 +89,7 @@ class Swarm:
             self._program = partial(task, **tables.pop("arguments"))
         spec = _task_keys(task)
         if partition is not None:
-            spec.setdefault("partition", partition)
+            spec["partition"] = partition
         if label is not None:
             spec["table"] = {**spec.get("table", {}), "label": label}
         defaults = {"name": "test", "measure": {"samples": 20}}
