@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
@@ -161,9 +162,13 @@ def make_console(*, stderr: bool = False, quiet: bool = False) -> Console:
             for text, style, control in super().render(renderable, options):
                 yield Segment(text if control else printable(text, lines=True), style, control)
 
-    console = Printable(highlight=False, stderr=stderr, quiet=quiet)
+    # users' names may look like markup or emoji codes, as "disk [/data]" and "rack:a:" do
+    create = partial(
+        Printable, markup=False, emoji=False, highlight=False, stderr=stderr, quiet=quiet
+    )
+    console = create()
     if not console.is_terminal and "COLUMNS" not in os.environ:
-        console = Printable(highlight=False, stderr=stderr, quiet=quiet, width=_UNBOUNDED)
+        console = create(width=_UNBOUNDED)
     return console
 
 

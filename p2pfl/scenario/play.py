@@ -90,7 +90,8 @@ def run_for_script(
     is_shown = engine == "processes" if progress is None else progress
     path = None if folder is None else Path(folder)
     title = f"{scenario.name}, {scenario.nodes} nodes, seed {scenario.seed}"
-    with progress_display(Console(stderr=True, quiet=not is_shown), title) as show:
+    console = Console(stderr=True, quiet=not is_shown, markup=False, emoji=False)
+    with progress_display(console, title) as show:
         result = Result(play(scenario, show if is_shown else None, engine=engine, folder=path))
     for text in result.trace.notes if result.passed else [repr(result)]:
         log.warning("%s", text)

@@ -11,6 +11,7 @@ import pytest
 from pydantic import ValidationError
 
 from p2pfl import Scenario
+from p2pfl.cli.output import make_console
 from p2pfl.cli.topology import show
 from p2pfl.errors import ConfigError
 from p2pfl.lan.device import Memory
@@ -19,6 +20,7 @@ from p2pfl.learning.numpy_learner import MLP
 from p2pfl.scenario.engine import capacity
 from p2pfl.scenario.engine.graph_check import graph_notes
 from p2pfl.scenario.output import tables
+from p2pfl.scenario.output.progress import print_result
 from p2pfl.scenario.output.report import recording
 from p2pfl.testing import Swarm
 
@@ -93,6 +95,22 @@ def test_plots_show_labels_as_text_unless_the_font_lacks_them(tmp_path, monkeypa
     )
     show([str(path), "--out", str(tmp_path / "graph.png")], standalone_mode=False)
     assert {text.get_text() for text in texts} >= {r"\$hub^\$", "n1", "Küche", "c"}
+
+
+def test_a_terminal_shows_labels_that_look_like_markup_as_they_are(tmp_path, capsys):
+    labels = "pump [north]", "disk [/data]", "rack:a:", "[bold]"
+    trace = scenario(topology=drawn_star(tmp_path / "a.graphml", *labels)).run().trace
+    alone = {name: {"accuracy": 0.5} for name in trace.names}
+    print_result(replace(trace, scores_alone=alone), make_console(), [], "")
+    make_console().print(*labels)
+    printed = capsys.readouterr().out
+    assert [printed.count(label) for label in labels] == [2] * 4
+
+
+def test_the_fixtures_partition_wins_over_that_of_the_task():
+    nodes = Swarm({"name": "digits-numpy", "partition": "iid"}, 2, partition="classes:5")
+    nodes.run(0.1)
+    assert nodes.trace.scenario.task.partition == "classes:5"
 
 
 def test_a_label_never_takes_the_name_of_another_node(tmp_path):

@@ -295,7 +295,7 @@ def print_result(trace: Trace, console: Console, files: list[Path], again: str) 
         first, *others = map(Text, compared.head)
         table = _table(Column(first), *(Column(head, justify="right") for head in others))
         for row in compared.rows:
-            table.add_row(*row.cells)
+            table.add_row(*map(Text, row.cells))
         console.print(Text(compared.verdict), table, "")
     for name, exit_report in list(trace.deaths.items())[:_DEATHS]:
         console.print(Text(f"{name} exited unexpectedly", "bold red"))
