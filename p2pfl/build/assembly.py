@@ -190,6 +190,8 @@ async def assemble(
         )
         disk.saved = None  # or its arrays would live as long as the node
         stack.callback(_remember_data, node, role, path, node.state.own_steps)
+        if ready.study and node.keeper is not None:  # a study's relay has only the invitation
+            node.keeper.decisions.heeds_peers = False
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)
@@ -379,6 +381,10 @@ def _disk_services(
     question.unlink(missing_ok=True)  # whoever made it has stopped waiting
     retire = partial(_retire, node, is_study=bool(invitation.study))
     services["retire"] = partial(state_files.serve_questions, question, retire)
+    question = path / state_files.DENY_REQUEST
+    question.unlink(missing_ok=True)
+    deny = partial(_deny, node, is_study=bool(invitation.study))
+    services["deny"] = partial(state_files.serve_questions, question, deny)
     if node.throttle.plan is not None:
         services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
     return services
@@ -394,6 +400,14 @@ async def _retire(node: Node, word: str, *, is_study: bool) -> Mapping[str, obje
     from p2pfl.build import retiring
 
     return await retiring.retire(node, word, is_study=is_study)
+
+
+async def _deny(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
+    from p2pfl.build import retiring
+
+    verb, _, word = question.partition(" ")
+    decide = retiring.deny if verb == "deny" else retiring.allow
+    return await decide(node, word, is_study=is_study)
 
 
 def _open_transport(

@@ -34,6 +34,8 @@ _COMMANDS = {
     "node": ("p2pfl.cli.node", "Run one node on this device until stopped."),
     "finish": ("p2pfl.cli.finish", "End the run now, with one model at every site."),
     "retire": ("p2pfl.cli.retire", "Stop waiting for a device that has gone for good."),
+    "deny": ("p2pfl.cli.retire", "Shut a device out of the whole swarm."),
+    "allow": ("p2pfl.cli.retire", "Let a denied device in again."),
     "study": ("p2pfl.cli.study", "Write a study: one file that every site approves."),
     "invite": ("p2pfl.cli.trust", "Make an invitation to a study, or to a node's swarm."),
     "join": ("p2pfl.cli.join", "Read a study, approve it, and take part with your data."),

@@ -1,22 +1,34 @@
-"""`p2pfl retire`: has a swarm stop waiting for a device that has gone for good."""
+"""`p2pfl retire`, `deny` and `allow`: decide about a member, for the whole swarm."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import click
 
 from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import combine, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 
 _SHOWN = 20
+
+_member_options = combine(
+    click.argument("member", metavar="MEMBER"),
+    click.option(
+        "--at",
+        metavar="NAME|STATE_DIR",
+        shell_complete=state_dirs,
+        help="A running node of this device. Default: the only one.",
+    ),
+    json_option,
+    quiet_option,
+)
 
 
 @click.command(
@@ -26,27 +38,93 @@ Examples:
   p2pfl retire 3fa91c07 --at north
 """
 )
-@click.argument("member", metavar="MEMBER")
-@click.option(
-    "--at",
-    metavar="NAME|STATE_DIR",
-    shell_complete=state_dirs,
-    help="A running node of this device. Default: the only one.",
-)
-@json_option
-@quiet_option
+@_member_options
 def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """Have the swarm stop waiting for a device that has gone for good.
 
     MEMBER is its name or id, as `p2pfl status` shows them. All members learn of it, also those that
     return later, and none keeps that device's classes any longer. A run with --members then ends.
-    If the device comes back, it is a member again; --deny keeps it out.
+    If the device comes back, it is a member again; `p2pfl deny` keeps it out.
     """
-    from p2pfl.lan.storage import state_files
+    from p2pfl.lan.storage.state_files import RETIRE_REQUEST
+
+    answer = _ask(at, RETIRE_REQUEST, member)
+    outcome = [f"{_named(answer)} is retired", *_losses(answer), *_reached(answer)]
+    if_unable = (
+        "so the wait goes on at {}, which may hold up seals; upgrade there, and at any relay on "
+        "the way"
+    )
+    _print(answer, outcome, _doubts(answer, if_unable), as_json=as_json, quiet=quiet)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  p2pfl deny clara
+  p2pfl deny 3fa91c07 --at north
+"""
+)
+@_member_options
+def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
+    """Shut a device out of the whole swarm, until `p2pfl allow` lets it in.
+
+    MEMBER is its name or id, as `p2pfl status` shows them. All members learn of it, also those that
+    return later. They refuse that device, and do not wait for it. A run with --members then ends.
+    What the device has taught stays in the model; `p2pfl restore` goes back to an earlier one.
+    """
+    from p2pfl.lan.storage.state_files import DENY_REQUEST
+
+    answer = _ask(at, DENY_REQUEST, f"deny {member}")
+    outcome = [
+        f"{_named(answer)} is denied; to undo this: p2pfl allow {answer['node'][:8]}",
+        "what it has taught stays in the model, unless you go back with `p2pfl restore`",
+        *_losses(answer),
+        *_reached(answer),
+    ]
+    if_unable = (
+        "so the device can still reach the swarm's model through {}; upgrade there and at any "
+        f"relay on the way, or restart with --deny {answer['node']}"
+    )
+    doubts = list(_doubts(answer, if_unable))
+    if names := list_text(answer["cut_off"], _SHOWN):
+        doubts.append(f"it was the only way to {names}; repeat the command there")
+    _print(answer, outcome, doubts, as_json=as_json, quiet=quiet)
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  p2pfl allow clara
+  p2pfl allow 3fa91c07 --at north
+"""
+)
+@_member_options
+def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
+    """Let a device in again that `p2pfl deny` has shut out.
+
+    MEMBER is its name or id. All members learn of it, and the device reconnects by itself. It
+    brings the model that it has trained meanwhile. A node's own --deny and revocations still hold.
+    """
+    from p2pfl.lan.storage.state_files import DENY_REQUEST
+
+    answer = _ask(at, DENY_REQUEST, f"allow {member}")
+    outcome = [f"{_named(answer)} is allowed, except by nodes that have it in their own --deny"]
+    if not answer["was_denied"]:
+        outcome.append("this node knew of no denial; an earlier one elsewhere is lifted too")
+    if answer["spreads"]:
+        outcome += _reached(answer)
+        doubts = list(_doubts(answer, "so if {} got --deny, restart there without it"))
+    else:
+        doubts = ["no decision travels in this swarm's mode; repeat the command at each node"]
+    _print(answer, outcome, doubts, as_json=as_json, quiet=quiet)
+
+
+def _ask(at: str | None, request: str, question: str) -> dict[str, Any]:
+    from p2pfl.lan.storage.state_files import ask_question
 
     state_dir = _running_node(at)
     try:
-        answer = state_files.ask_question(state_dir / state_files.RETIRE_REQUEST, member)
+        answer = ask_question(state_dir / request, question)
     except OSError as error:
         raise StateError(f"cannot write to {state_dir}: {error.strerror}") from None
     if answer is None:
@@ -54,12 +132,23 @@ def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
             f"the node of {state_dir} does not answer, as with an earlier p2pfl; upgrade and "
             "restart it, or give another with --at"
         )
+    return answer
+
+
+def _print(
+    answer: Mapping[str, Any],
+    outcome: Iterable[str],
+    doubts: Iterable[str],
+    *,
+    as_json: bool,
+    quiet: bool,
+) -> None:
     if as_json:
         echo(json.dumps(answer))
         return
-    for line in () if quiet else _outcome(answer):
+    for line in () if quiet else outcome:
         echo(one_line(line))
-    for line in _doubts(answer):
+    for line in doubts:
         echo(one_line(line), err=True)
 
 
@@ -80,9 +169,12 @@ def _running_node(at: str | None) -> Path:
     return running[0]
 
 
-def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
-    name, classes = answer["name"], answer["fading_classes"]
-    yield f"{name} ({answer['node'][:8]}) is retired"
+def _named(answer: Mapping[str, Any]) -> str:
+    return f"{answer['name']} ({answer['node'][:8]})"
+
+
+def _losses(answer: Mapping[str, Any]) -> Iterator[str]:
+    classes = answer["fading_classes"]
     if classes is None:
         yield "its classes are not known here; whatever only its data taught may now fade"
     elif classes:
@@ -94,6 +186,9 @@ def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
             f"this run needs {answer['run_members']} sites; if it was one of them, the run ends "
             "now with a partial result"
         )
+
+
+def _reached(answer: Mapping[str, Any]) -> Iterator[str]:
     if answer["told"]:
         yield f"confirmed by {list_text(answer['told'], _SHOWN)}"
     yield "members that are away learn of it when they return"
@@ -103,12 +198,10 @@ def _classes(classes: list[int | str]) -> str:
     return list_text([repr(one) for one in classes], _SHOWN)
 
 
-def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:
+def _doubts(answer: Mapping[str, Any], if_unable: str) -> Iterator[str]:
+    """Say who may not know; `if_unable` has `{}` for the members that cannot follow."""
     if names := list_text(answer["unable"], _SHOWN):
-        yield (
-            f"an earlier p2pfl cannot follow, so the wait goes on at {names}, which may hold up "
-            "seals; upgrade there, and at any relay on the way"
-        )
+        yield f"an earlier p2pfl cannot follow, {if_unable.format(names)}"
     if names := list_text(answer["pending"], _SHOWN):
         yield f"not yet confirmed by {names}; leave this node running, and it passes it on"
     if names := list_text(answer["indirect"], _SHOWN):

@@ -15,7 +15,7 @@ from p2pfl.compat.keys import PAGE_ADDRESS, VALUES
 from p2pfl.compat.notice import deprecated
 from p2pfl.errors import ConfigError
 
-COMMANDS: Mapping[str, str] = {"admit": "cert issue", "deny": "cert revoke", "run-key": "key"}
+COMMANDS: Mapping[str, str] = {"admit": "cert issue", "run-key": "key"}
 
 _RUN = {"--run": "swarm"}
 OPTIONS: Mapping[str, Mapping[str, str]] = {
@@ -69,10 +69,39 @@ def _split(new: click.Command) -> click.Command:
 def with_old_options(name: str, command: click.Command) -> click.Command:
     """Add a command's old options to it, unless it has them."""
     present = {flag for param in command.params for flag in param.opts}
+    if name == "deny" and "--key-file" not in present:
+        _add_deny_of_0_1(command)
     for flag, parameter in OPTIONS.get(name, {}).items():
         if flag not in present:
             command.params.append(_old_option(flag, parameter))
     return command
+
+
+def _add_deny_of_0_1(command: click.Command) -> None:
+    """With `--key-file`, which 0.1 required, `deny` is `cert revoke`."""
+    current = command.callback
+    assert current is not None
+
+    def run(key_file: str | None, out: Path | None, **params: Any) -> Any:
+        if key_file is None and out is None:
+            return current(**params)
+        if key_file is None or params["at"] is not None:
+            raise ConfigError(
+                "`p2pfl deny` needs no key or file, since it asks a running node; to revoke a "
+                "certificate, use `p2pfl cert revoke`"
+            )
+        ctx = click.get_current_context()
+        root: Any = ctx.find_root().command
+        revoke = root.get_command(ctx, "cert").get_command(ctx, "revoke")
+        deprecated("`p2pfl deny --key-file`", "use `p2pfl cert revoke`")
+        given = {"node_id": params["member"], "key_file": key_file, "as_json": params["as_json"]}
+        return ctx.invoke(revoke, **given, out=out or Path("denied.jsonl"))
+
+    command.params += [
+        click.Option(["--key-file"], hidden=True),
+        click.Option(["--out"], hidden=True, type=click.Path(dir_okay=False, path_type=Path)),
+    ]
+    command.callback = run
 
 
 def _old_option(flag: str, parameter: str) -> click.Option:

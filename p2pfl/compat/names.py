@@ -373,6 +373,10 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     },
     "node.exchange.responder:Responder": _SERVICE,
     "node.node:Node": {"rounds": "compat.adapters:round_links"},
+    "results.absences:Absences": {
+        "capabilities": "_node.keeper.decisions.capabilities",
+        "retiring": "_node.keeper.decisions.retiring",
+    },
     "results.keeper:Keeper": {
         "default": "compat.adapters:default_name",
         "result": "compat.adapters:kept_result",

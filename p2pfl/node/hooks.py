@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.node_state import Denial
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import WeightsRider
@@ -117,6 +118,9 @@ class Keeping(Protocol):
 
     def retired(self) -> dict[str, str]:
         """Return the names by id of the members that an operator has retired."""
+
+    def denials(self) -> dict[str, Denial]:
+        """Return what operators have denied for the whole swarm, by id."""
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score that members may read, by kind."""

@@ -493,8 +493,8 @@ class Node:
         self.trainer = gossip.trainer
         if self.keeper is not None:
             absences = self.keeper.follow_absences(self._spawn)
-            self.rpc.riders.append(absences)
-            gossip.capabilities |= absences.capabilities
+            self.rpc.riders += [self.keeper.decisions, absences]
+            gossip.capabilities |= self.keeper.decisions.capabilities
         if not self.learner.has_data:  # it may be the host through which the members of a run meet
             self.incompatible.may_host = True
             relay = features.OnDemand(

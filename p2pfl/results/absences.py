@@ -16,7 +16,6 @@ import math
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import UTC, datetime
-from functools import cached_property
 from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
@@ -32,13 +31,11 @@ from p2pfl.core.wire.messages import Count, NodeId, Packet
 from p2pfl.errors import WireError
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
-from p2pfl.results.rules.members import RETIRED_EXTENSION
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
-    from p2pfl.results.retiring import Retiring
     from p2pfl.results.shared_model import SharedModel
 
 log = logging.getLogger(__name__)
@@ -81,8 +78,6 @@ class Absences:
         self._node, self._shared, self._record = node, shared, shared.record
         self._tells = node.config.tells_of_absences and node.config.tells_samples
         self._may_teach = node.keeps_models and node.config.may_keep_classes
-        may_retire = not node.config.study and node.config.fault_model != "byzantine"
-        self.capabilities: int = Capability.RETIREMENTS.value if may_retire else 0
         self._sent: dict[str, tuple[object, float, list[str]]] = {}
         self._spawn = spawn
         self._asked_for = -math.inf
@@ -91,17 +86,10 @@ class Absences:
         self._protected: set[str] = set()
         self._logged: set[str] = set()
 
-    @cached_property
-    def retiring(self) -> Retiring:
-        """What retires members; it is loaded with the first retirement."""
-        from p2pfl.results.retiring import Retiring
-
-        return Retiring(self._node, self._shared)
-
     def extensions_for(self, peer: str) -> Mapping[str, bytes]:
         """Tell what has changed, and repeat it now and then in case that was lost."""
         node, record, now = self._node, self._record, self._node.clock()
-        found = self.retiring.extensions_for(peer) if record.retirements else {}
+        found: dict[str, bytes] = {}
         data = bytes([node.throttle.is_paused]) + self._levels if self._tells else b""
         has_news = len(data) > 1 or (record.away and node.config.tells_of_absences)
         if not (has_news and node.peers.supports(peer, Capability.ABSENCES)):
@@ -128,12 +116,12 @@ class Absences:
     def on_packet(self, packet: Packet) -> None:
         """Enter what a member states of itself, and of those who are away."""
         record, extensions = self._record, packet.extensions
-        if (record.retirements or RETIRED_EXTENSION in extensions) and self.capabilities:
-            self.retiring.on_packet(packet)
+        if known := record.known.get(packet.sender):
+            known.can_seal = bool(packet.capabilities & Capability.SEALS.value)
         if 0 < len(data := extensions.get(_CLASSES, b"")) <= _STATED_BYTES_MAX:
             sender = record.member(packet.sender)
             sender.stated, sender.paused_in = data, packet.incarnation if data[0] else None
-        elif (known := record.known.get(packet.sender)) and known.paused_in != packet.incarnation:
+        elif known and known.paused_in != packet.incarnation:
             known.paused_in = None  # its new process may state nothing
         if _AWAY in extensions and self._node.config.fault_model != "byzantine":
             with suppress(WireError):

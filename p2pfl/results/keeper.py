@@ -45,6 +45,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.listing import Listing, Unsealed, model_id
+from p2pfl.core.results.node_state import Denial
 from p2pfl.core.results.provenance import (
     BEST,
     HISTORY,
@@ -60,6 +61,7 @@ from p2pfl.node.work import Spawn, frozen_copy
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 from p2pfl.results.absences import Absences
 from p2pfl.results.best_model import BestModel
+from p2pfl.results.decisions import Decisions
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
 from p2pfl.results.shared_model import SharedModel
@@ -83,6 +85,7 @@ class Keeper:
 
     Attributes:
         best: has the best model, and warns of a fall of the score.
+        decisions: has what operators have decided about members.
         results: stores sealed models.
         shared: has the mean from the time when the swarm last trained together.
     """
@@ -106,6 +109,7 @@ class Keeper:
             model=shared,
             on_new_company=self._make_history_due,
         )
+        self.decisions = Decisions(node, self.shared)
         self.best = BestModel(
             node,
             store=store,
@@ -317,6 +321,7 @@ class Keeper:
         """Write what is to be kept, as far as the disk's wear allows, until cancelled."""
         while True:
             await self.shared.tick()
+            await self.decisions.save_news()
             if self._store.is_enabled:
                 self._tell_of_idle()
                 await self._write_due()
@@ -346,6 +351,10 @@ class Keeper:
     def retired(self) -> dict[str, str]:
         """Return the names by id of the members that an operator has retired."""
         return self.shared.record.retired()
+
+    def denials(self) -> dict[str, Denial]:
+        """Return what operators have denied for the whole swarm, by id."""
+        return self.shared.record.denied()
 
     def absences_in_gossip(self) -> Absences | None:
         """Return what follows absent members; None in a run by epochs or a lockstep."""

@@ -322,16 +322,17 @@ class Sealer:
             self._statements.read(documents), self._ends.read(documents), self._situation()
         )
         self._follow_run()
-        if self.record.retirements:
+        if self.record.retirements or self.record.denials:
             self._seal_without_retired()
         self.is_alone_since_start &= len(sealing.roster.sites) <= 1
         if self.hosting is not None:
             self.hosting.tick(self.clock())
 
     def _seal_without_retired(self) -> None:
-        """Ask once for a seal if the result has a retired site; a resting swarm would make none."""
+        """Ask once for a seal if a signer is retired or denied; a resting swarm would make none."""
         sealing, result = self.sealing, self.sealing.ledger.result
-        retired = self.record.retired().keys() & (result.candidate.roster if result else ())
+        former = self.record.retired().keys() | self.record.denied().keys()
+        retired = former.intersection(result.candidate.roster if result else ())
         if retired <= self._asked_without or (not sealing.members and sealing.ask_for_seal()):
             self._asked_without = retired
 

@@ -221,6 +221,7 @@ class SharedModel:
             node_state=NodeState(
                 data_mark=self._data_mark(),
                 retirements=tuple(self.record.retirements.values()),
+                denials=tuple(self.record.denials.values()),
                 excluded=self.record.excluded,
             ),
         )

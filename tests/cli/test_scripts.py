@@ -37,6 +37,8 @@ FLAGS = {
     "train": BOTH,
     "join": BOTH,
     "retire": BOTH,
+    "deny": BOTH,
+    "allow": BOTH,
     # runs until it is stopped; `status --json` asks it
     "node": {QUIET},
     "serve": {QUIET},

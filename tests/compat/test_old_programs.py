@@ -48,7 +48,8 @@ def test_old_options_set_their_successors_with_one_notice(notices):
 
 
 def test_old_names_are_not_in_the_help():
-    assert not re.search(r"run-key|admit |deny ", output("--help-all"))
+    assert "--key-file" not in output("deny", "--help")
+    assert not re.search(r"run-key|admit ", output("--help-all"))
     assert not re.search(
         r"--run(?!-number)|--trust", output("node", "--help") + output("id", "--help")
     )

@@ -192,6 +192,10 @@ class Membership:
             self._forget(node)
         return self.changes()
 
+    def unban(self, node: str) -> None:
+        """Take messages from a banned node again, and rumours about it."""
+        self.banned.discard(node)
+
     def on_rumours(self, rumours: Iterable[Rumour], sender: str, now: float) -> list[MemberChanged]:
         """Merge rumours from `sender`, and refute those that accuse this node."""
         for rumour in rumours:

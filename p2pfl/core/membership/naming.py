@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Mapping
 
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import nfc, one_line
@@ -12,11 +12,18 @@ SHORT_ID_DIGITS = 8
 """As in the table of members."""
 
 
-def find_member(word: str, names: Mapping[str, str]) -> str:
+def find_member(
+    word: str,
+    names: Mapping[str, str],
+    likely: Container[str] = (),
+    state_of: Callable[[str], str] | None = None,
+) -> str:
     """Return the id of the one member that has this name, or an id that begins so.
 
     Args:
         names: by id.
+        likely: if one of these ids fits, no others count.
+        state_of: describes a member, so that the operator can choose among several.
 
     Raises:
         ConfigError: none fits, or several do.
@@ -27,10 +34,17 @@ def find_member(word: str, names: Mapping[str, str]) -> str:
         for node, name in names.items()
         if nfc(name) == nfc(word) or (len(digits) >= SHORT_ID_DIGITS and node.startswith(digits))
     )
+    found = [node for node in found if node in likely] or found
     if len(found) == 1:
         return found[0]
-    shown = sorted(f"{names[node]} ({node[:SHORT_ID_DIGITS]})" for node in found or names)
-    listed, word = one_line(list_text(shown, 12)), one_line(word[:80])
+
+    def described(node: str) -> str:
+        state = f": {state_of(node)}" if found and state_of else ""
+        return f"{names[node]} ({node[:SHORT_ID_DIGITS]}{state})"
+
+    # all that fit are listed, since the operator needs the id of one
+    listed = one_line(list_text(sorted(map(described, found or names)), len(found) or 12))
+    word = one_line(word[:80])
     if found:
         raise ConfigError(f"'{word}' fits {listed}; give the id of one")
     raise ConfigError(f"this node knows no member '{word}'{listed and f', only {listed}'}")

@@ -33,6 +33,8 @@ PLAN = "data-plan.json"
 REQUEST = "export-request"
 FINISH_REQUEST = "finish-request"
 RETIRE_REQUEST = "retire-request"
+DENY_REQUEST = "deny-request"
+"""Its question is `deny` or `allow`, a space, and the member."""
 _NOTE = "namesake-{}.json"
 FORMAT = 1
 _NAMESAKES_POLL_S = 5.0

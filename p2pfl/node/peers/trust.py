@@ -3,8 +3,9 @@
     suspension  temporary, after too many faults (`core/trust.py`)
     ban         permanent, after a peer signed two different models for one exchange
     revocation  signed with the swarm's admission key, or an entry of the local deny list
+    denial      by an operator for the whole swarm, until one lifts it (`results/denying.py`)
 
-Nothing here awaits. A peer's claim about another node counts only if it is signed.
+Nothing here awaits. Except for a denial, a peer's claim about another counts only if it is signed.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Trust:
         revocations: stores the revocations received from peers.
         on_proof: called with the proof when a verified member is banned.
         equivocations: the digests that other nodes signed.
-        denied: excluded nodes by id; entries without a proof are from the local deny list.
+        denied: excluded nodes by id; one without a proof is on the local deny list, or shut out.
         denied_by: a warning for each of the first few members that exclude this node, by id.
     """
 
@@ -88,6 +89,8 @@ class Trust:
     )
     denied: dict[str, Revocation] = field(default_factory=dict)
     denied_by: dict[str, str] = field(default_factory=dict)
+    _only_shut_out: set[str] = field(default_factory=set)
+    """Those of `denied` that are neither revoked nor on the local deny list."""
     _wait_until: float = math.inf
     _proofs_to_forward: deque[EquivocationProof] = field(
         default_factory=lambda: deque(maxlen=_PROOF_FORWARDS * _PROOFS_QUEUED)
@@ -223,10 +226,28 @@ class Trust:
         """Exclude a revoked or locally denied node."""
         if revocation.node in self.denied and self.denied[revocation.node].proof:
             return
+        self._only_shut_out.discard(revocation.node)
         self.denied[revocation.node] = revocation
         self.recorder.members(self.members.ban(revocation.node, self.clock()))
         why = "revoked by the swarm's admission key" if revocation.proof else "denied here"
         self._report(revocation.node, why, kind="denied")
+
+    def shut_out(self, peer: str) -> None:
+        """Exclude a peer until `let_in`."""
+        if peer == self.me or peer in self.denied:
+            return
+        self._only_shut_out.add(peer)
+        self.denied[peer] = Revocation(peer, 0, b"")
+        self.recorder.members(self.members.ban(peer, self.clock()))
+
+    def let_in(self, peer: str) -> None:
+        """Undo `shut_out`; a revocation, a ban and the local deny list still hold."""
+        if peer not in self._only_shut_out:
+            return
+        self._only_shut_out.remove(peer)
+        del self.denied[peer]
+        if not self.is_banned(peer):
+            self.members.unban(peer)
 
     def _on_revocation(self, revocation: Revocation) -> bool:
         """Apply a gossiped revocation if it is new; return False if its signature is invalid."""

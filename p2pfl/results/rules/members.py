@@ -5,7 +5,7 @@
                that counts while this node trained for `STALLED_S`; in a shorter break it is
                neither training nor away
     given up   it has been away for `GIVEN_UP_S`, or another node has taken its name
-    excluded   it is denied, revoked or retired (`../retiring.py`); like given up, while that holds
+    excluded   it is denied, revoked or retired (`../decisions.py`); like given up, while that holds
 
 One that trains again is a member again. Silence alone says nothing, in a large swarm or on a slow
 line. The record is saved with each checkpoint, and peers tell each other who is away.
@@ -24,7 +24,7 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from p2pfl.core.membership.peer_table import Peer, PeerTable
-from p2pfl.core.results.node_state import KnownMember, Retirement
+from p2pfl.core.results.node_state import Denial, KnownMember, Retirement
 from p2pfl.core.results.provenance import DAY_S, Provenance
 
 GIVEN_UP_S = 7 * DAY_S
@@ -32,8 +32,8 @@ GIVEN_UP_S = 7 * DAY_S
 STALLED_S = 30.0
 PATIENCE = 3
 """What a member has done once, to pause or to stay away, may next take so many times as long."""
-RETIRED_EXTENSION = "retired"
-"""Carries a record's retirements in packets."""
+RETIRED_EXTENSION, DENIED_EXTENSION = "retired", "denied"
+"""Carry a record's retirements and denials in packets."""
 _FINDING_S = 3.0
 """After a restart, a node has so long to find those who were here, before they count as away."""
 _PAUSE_MIN_S = 0.3
@@ -75,6 +75,7 @@ class Member:
         stated: its latest extension `classes`; see `absences.py`.
         paused_in: the incarnation that has said that it is paused.
         told_beside: those who were here when a peer told of its absence, so none has replaced it.
+        can_seal: its latest packet has said so.
     """
 
     name: str
@@ -90,6 +91,7 @@ class Member:
     paused_in: int | None = None
     is_given_up: bool = False
     told_beside: Container[str] = ()
+    can_seal: bool = False
 
 
 class MemberRecord:
@@ -103,7 +105,7 @@ class MemberRecord:
         here: those that the failure detector does not miss.
         present, away: the peers that have trained in this run, and are not given up.
         excluded: the members for which `is_excluded` holds.
-        retirements: the latest of each member that was ever retired, by id.
+        retirements, denials: the latest of each member, by id; see `decisions.py`.
         changes: the latest joins and departures, oldest first.
         has_grown: a member has just joined.
         crowded_out: those for which a full table of peers has just had no room; they may be alive.
@@ -120,6 +122,7 @@ class MemberRecord:
         self.away: set[str] = set()
         self.excluded: tuple[str, ...] = ()
         self.retirements: dict[str, Retirement] = {}
+        self.denials: dict[str, Denial] = {}
         self.changes: deque[Change] = deque(maxlen=_CHANGES_KEPT)
         self.has_grown = False
         self.crowded_out: set[str] = set()
@@ -139,9 +142,16 @@ class MemberRecord:
         standing = (one for one in self.retirements.values() if not one.has_returned)
         return {one.node: one.name for one in standing if one.node not in self.here}
 
+    def denied(self) -> dict[str, Denial]:
+        """Return the denials that are in force, by id."""
+        return {node: one for node, one in self.denials.items() if not one.is_lifted}
+
     def is_excluded(self, node: str) -> bool:
         """Return whether nobody is to wait for a node, since it is denied, revoked or retired."""
-        return self._is_banned(node) or (node in self.retirements and node in self.retired())
+        retirement = self.retirements.get(node)
+        if retirement is not None and not retirement.has_returned and node not in self.here:
+            return True
+        return self._is_banned(node)
 
     def observe(
         self, peers: Sequence[Peer], now: float, today: float, idle: Container[str] = ()
@@ -274,6 +284,7 @@ class MemberRecord:
                 date=one.date,
                 was_present=node in self.present,
                 is_given_up=one.is_given_up or one.joined_at is None,
+                can_seal=one.can_seal,
             )
             for node, one in self.known.items()
             if self._is_kept(node) and node != self.me
@@ -287,6 +298,7 @@ class MemberRecord:
         """
         self.run, self.excluded = saved.run, saved.node_state.excluded
         self.retirements = {one.node: one for one in saved.node_state.retirements}
+        self.denials = {one.node: one for one in saved.node_state.denials}
         if saved.node_state.members:  # so it is no newcomer, and takes nobody's name
             self.known[self.me].joined_at = -math.inf
         for kept in saved.node_state.members:
@@ -294,5 +306,6 @@ class MemberRecord:
             one.name, one.joined_at, one.trained_at = kept.name, -math.inf, now - kept.away_s
             one.date, one.is_given_up = kept.date or saved.date - kept.away_s, kept.is_given_up
             one.stated = bytes.fromhex(kept.stated) if kept.layout in layouts else b""
+            one.can_seal = kept.can_seal
             if kept.was_present and not self.is_excluded(kept.node):
                 one.expected_until = now + _FINDING_S
