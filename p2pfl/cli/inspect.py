@@ -350,8 +350,11 @@ def _member(member: Mapping[str, Any], neighbours: Sequence[str]) -> dict[str, s
 
 
 def _share(member: Mapping[str, Any]) -> str:
-    share = member.get("intended_share")
-    return "" if share is None else f"{100 * share:.3g} %"
+    intended, actual = member.get("intended_share"), member.get("actual_share")
+    if intended is None:
+        return ""
+    counts = "" if actual is None else f" (counts {100 * actual:.0f} %)"
+    return f"{100 * intended:.3g} %{counts}"
 
 
 def _counts(counts: Mapping[str, int]) -> str:

@@ -252,6 +252,19 @@ class NodeConfig(Frozen):
         return self.train.keep_classes and self._allows("keep_classes") and not self.is_private
 
     @property
+    def may_wait(self) -> bool:
+        """Whether slow members may hold this node back.
+
+        A privacy budget sets a pace of its own, and in robust mode a peer may lie about its steps.
+        """
+        return not self._is_guarded
+
+    @property
+    def waits_for_slow(self) -> bool:
+        """Whether they do, unless the learner is a loop."""
+        return self.train.wait_for_slow and self.may_wait
+
+    @property
     def tells_samples(self) -> bool:
         """Whether peers learn the number of samples, by which members are weighted."""
         return self.train.weighting != "equal" and not self._is_guarded

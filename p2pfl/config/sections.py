@@ -98,6 +98,10 @@ class TrainConfig(WithAuto):
         description="a member's aggregation weight: the square root of its rows (auto), its rows, "
         "or equal. In gossip, linear and sqrt shorten the updates of small members instead",
     )
+    wait_for_slow: bool = Field(
+        False,
+        description="in gossip, take no more steps than the slowest member that trains",
+    )
     rest_s: NonNegative = Field(
         120.0,
         description="longest pause between cycles once no node learns any more; 0 keeps the whole "

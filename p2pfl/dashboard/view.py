@@ -80,6 +80,7 @@ FIELDS = (
     Field("learning_rate", "rate", "learning rate of its latest cycle", "number"),
     Field("update_norm", "update", "how far a cycle moves its weights, l2", "number"),
     Field("intended_share", "share", "how much its data are meant to count", "ratio", ""),
+    Field("actual_share", "counts", "how much they count at its speed", "ratio", ""),
     Field("test", "test", "other figures on its own test data", "text"),
     Field("epsilon_spent", "epsilon", "privacy loss so far", "number", "privacy_epsilon_spent"),
     Field("budget_left", "budget", "share of its private steps that is left", "ratio"),
@@ -111,6 +112,7 @@ OPTIONAL = frozenset(
         "learning_rate",
         "update_norm",
         "intended_share",
+        "actual_share",
         "test",
         "epsilon_spent",
         "budget_left",
@@ -295,7 +297,7 @@ def _nodes(
     """
     me = {key: status[key] for key in ("node", "name", "incarnation", "own_steps")}
     me |= {"addresses": [status["address"]], "heard_ago_s": 0.0}
-    me["intended_share"] = status.get("intended_share")
+    me |= {key: status.get(key) for key in ("intended_share", "actual_share")}
     own = {**status, "throttled": "; ".join(status.get("throttled") or ()), "told_ago_s": 0.0}
     known = {status["node"], *(member["node"] for member in status["members"])}
     equivocators = [node for node, why in status["suspended"].items() if Reason.EQUIVOCATION in why]
@@ -328,6 +330,7 @@ def _node(
         "is_self": node == status["node"],
         "state": state,
         "intended_share": number(member.get("intended_share")),
+        "actual_share": number(member.get("actual_share")),
         "link": member.get("link", ""),
         "reach": member.get("reach", ""),
         "incarnation": member["incarnation"],

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class GossipMode:
-    """Trains at the node's own pace, and waits for nobody.
+    """Trains at the node's own pace, and waits for nobody unless `train.wait_for_slow` is set.
 
     Args:
         node: all its components exist already, but for `mode`, `peering` and `responder`.
@@ -55,6 +55,7 @@ class GossipMode:
             **mode_parts.trainer_arguments(node, executor, rng, spawn, queued_s),
             before_update=self._before_update,
             is_halted=self._is_halted,
+            steps_allowed=node.speeds.steps_allowed,
         )
         self.spending = self.trainer.spending
         self.capabilities = mode_parts.exchange_capabilities(node)

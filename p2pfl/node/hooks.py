@@ -5,7 +5,7 @@ The node calls these hooks and acts on their answers. A feature assigns to nothi
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 from p2pfl.core.parameters import Vector
@@ -71,6 +71,32 @@ class Run(Service, Protocol):
         """Return the entry `progress` of the status."""
 
 
+class SpeedWatch(Protocol):
+    """Follows how fast the members train; `speeds.py` explains each method."""
+
+    def check(self) -> None:
+        """Measure the speeds."""
+
+    def steps_allowed(self) -> int:
+        """Return how many steps the next cycle may have."""
+
+    def waits_for(self) -> list[str]:
+        """Return the ids of the members that have lately held this node back."""
+
+    def actual_shares(self, intended: Mapping[str, float]) -> dict[str, float]:
+        """Return how much these members count at their present speeds."""
+
+    def warnings(self) -> list[str]:
+        """Return what is to be said of members that count too little."""
+
+
+class ClassCounts(Protocol):
+    """Knows what the members have stated of their classes."""
+
+    def are_alike(self, member: str, others: Iterable[str]) -> bool:
+        """Return whether the counts show that a member has the classes of each of the others."""
+
+
 class Keeping(Protocol):
     """Keeps models besides the latest, and watches their scores."""
 
@@ -115,6 +141,9 @@ class Keeping(Protocol):
 
     def kept_classes(self) -> list[dict[str, Any]]:
         """Say whose classes are kept, and since when."""
+
+    def absences_in_gossip(self) -> ClassCounts | None:
+        """Return what follows the members' classes; None in a run by epochs or a lockstep."""
 
     def retired(self) -> dict[str, str]:
         """Return the names by id of the members that an operator has retired."""

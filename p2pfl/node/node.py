@@ -47,6 +47,7 @@ from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import ProofQueue, Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.result import Result, without_kept_models
+from p2pfl.node.speeds import Speeds
 from p2pfl.node.status import describe, gossiped_fields
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
@@ -97,6 +98,7 @@ class Node:
         trust: checks signatures, and suspends or bans peers for their faults.
         peers: says who is in the swarm: those `members`, and the ones that they vouch for.
         masses: says how much each member's data count.
+        speeds: says how much they really do, and holds a fast node back if it is to wait.
         incompatible: remembers the nodes that cannot mix with this one, and why.
         status: gossips what the members' pages show; None if that is switched off.
         rpc: sends requests, and reads the rumours and statuses that every packet carries.
@@ -464,6 +466,7 @@ class Node:
         )
 
     def _choose_mode(self, saved: Checkpoint, queued_s: Clock) -> None:
+        self.speeds = Speeds(self)
         if self.config.stop.members and self.learner.is_loop:
             assert self.keeper is not None
             self.mode = lockstep = features.LockstepMode(

@@ -150,6 +150,7 @@ def describe(node: Components) -> dict[str, Any]:
     at_risk = node.keeper.at_risk(node.result(sealed=False).provenance) if node.keeper else []
     absent = one_line(list_text(at_risk, 4)) if at_risk else ""
     weighted, shares = weighting.describe(node)
+    actual_shares = node.speeds.actual_shares(shares)
     # Members can read this status, and a single private record may cause a refusal.
     refusal = "" if node.config.privacy.is_on else node.progress.refused_reload
     idle_stage = "data_share" if node.masses.are_in_force else None
@@ -165,6 +166,7 @@ def describe(node: Components) -> dict[str, Any]:
         *node.progress.warnings,
         *node.recorder.warnings.values(),
         *weighting.warnings(node),
+        *node.speeds.warnings(),
         *([f"the served model may have forgotten absent members: {absent}"] if absent else ()),
     ]
     if left_out:
@@ -200,6 +202,7 @@ def describe(node: Components) -> dict[str, Any]:
         "update_share": state.rule.factors.share,
         "weighting": weighted,
         "intended_share": shares.get(node.id),
+        "actual_share": actual_shares.get(node.id),
         "privacy": _privacy(node) or None,
         "progress": node.mode.describe(),
         "generation": generation_of(state.age),
@@ -211,6 +214,7 @@ def describe(node: Components) -> dict[str, Any]:
                 **member,
                 "link": _link(node, member["node"]),
                 "intended_share": shares.get(member["node"]),
+                "actual_share": actual_shares.get(member["node"]),
             }
             for member in member_status.rows(node)
         ],

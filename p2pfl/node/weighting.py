@@ -38,6 +38,7 @@ class WeightingRider:
         self._node.masses.rules.on_packet(packet)
         if (now := self._node.clock()) >= self._due:
             self._due = now + _CHECK_EVERY_S
+            self._node.speeds.check()
             found = set(warnings(self._node))
             for text in sorted(found - self._told):
                 log.warning("%s", text)
@@ -51,7 +52,7 @@ def warnings(node: Components) -> Iterator[str]:
     masses = node.masses
     if masses.rules.own is Rule.ROWS and masses.now.dissenters:
         yield (
-            f'train.weighting = "rows" does not hold beside {_names(node, masses.now.dissenters)}, '
+            f'train.weighting = "rows" does not hold beside {names(node, masses.now.dissenters)}, '
             'so "linear" is used; every member needs a release after 0.7 and "rows", without '
             "privacy, robust mode or lockstep"
         )
@@ -61,7 +62,7 @@ def warnings(node: Components) -> Iterator[str]:
         askers = [peer for peer, rule in masses.rules.of_members().items() if rule is Rule.ROWS]
         yield (
             f'members count by their rows, since train.weighting is "rows" at '
-            f"{_names(node, askers)}; set it here too, or remove it there"
+            f"{names(node, askers)}; set it here too, or remove it there"
         )
     uncounted = [
         member
@@ -70,7 +71,7 @@ def warnings(node: Components) -> Iterator[str]:
     ]
     if uncounted:
         yield (
-            f'train.weighting = "rows" lacks the rows of {_names(node, uncounted)}, and takes them '
+            f'train.weighting = "rows" lacks the rows of {names(node, uncounted)}, and takes them '
             "to be the members' mean; give join() samples=, or a task's data a length"
         )
 
@@ -84,20 +85,27 @@ def describe(node: Components) -> tuple[dict[str, Any] | None, dict[str, float]]
     uncounted = [member for member, one in stakes.items() if not one.rows]
     if not shares:
         silent = (member for member, one in stakes.items() if one.rule is Rule.UNKNOWN)
-        text = f"shares are not known: no rule is stated by {_names(node, silent)}"
+        text = f"shares are not known: no rule is stated by {names(node, silent)}"
     elif rules <= POWERS.keys() and len(uncounted) < len(stakes):
         text = (
             f"members count by {'their rows' if Rule.ROWS in rules else 'the root of their rows'}"
         )
         if uncounted:
-            text += f"; without a count, and so taken as average: {_names(node, uncounted)}"
+            text += f"; without a count, and so taken as average: {names(node, uncounted)}"
     elif len(set(shares.values())) == 1:
         text = "members count equally"
     else:
         text = "members count equally, but those with few rows shorten their updates"
     if shares and rules & {Rule.LINEAR} and node.masses.now.dissenters:
-        text += f", to suit {_names(node, node.masses.now.dissenters)}"
+        text += f", to suit {names(node, node.masses.now.dissenters)}"
+    if slower := node.speeds.waits_for():
+        text += f"; {printable(node.config.name)} waits for {names(node, slower)}"
     return {"rule": rule, "text": text}, shares
+
+
+def intended(node: Components) -> dict[str, float]:
+    """Return the shares that the present trainers are meant to have; none if they are unknown."""
+    return intended_shares(_stakes(node))
 
 
 def _stakes(node: Components) -> dict[str, Stake]:
@@ -116,6 +124,7 @@ def _stakes(node: Components) -> dict[str, Stake]:
     }
 
 
-def _names(node: Components, members: Iterable[str]) -> str:
-    names = (node.config.name if one == node.id else node.peers.peer(one).name for one in members)
-    return list_text(sorted(map(printable, names)), _NAMES_SHOWN)
+def names(node: Components, members: Iterable[str]) -> str:
+    """List the first few names of these members, of which this node may be one."""
+    found = (node.config.name if one == node.id else node.peers.peer(one).name for one in members)
+    return list_text(sorted(map(printable, found)), _NAMES_SHOWN)

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
@@ -68,6 +69,7 @@ class Trainer:
         queued_s: returns how long the calling thread has waited for a processor so far.
         before_update: called before each update is added.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
+        steps_allowed: returns the most steps for the next cycle; with 0 the node only mixes.
         before_pause: awaited before training pauses, to write a checkpoint.
         progress: where cycles and evaluations are recorded.
         keeper: is shown the model before each update, and every evaluation.
@@ -92,6 +94,7 @@ class Trainer:
     queued_s: Clock
     before_update: Callable[[], None] = lambda: None
     is_halted: Callable[[], bool]
+    steps_allowed: Callable[[], int] = lambda: sys.maxsize
     before_pause: Callable[[], Awaitable[None]]
     progress: Progress
     keeper: Keeping | None = None
@@ -170,6 +173,7 @@ class Trainer:
     async def _cycle(self) -> None:
         """Take a cycle's steps and start its exchanges, unless a step fails."""
         steps = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
+        steps = max(min(steps, self.steps_allowed()), 1)
         self.calls.begin_cycle()
         try:
             await self._train(steps)
@@ -277,7 +281,7 @@ class Trainer:
             self.rest.is_learning = False
             self.state.distances.record_norm(math.sqrt(squared(self.state.x)))
             return math.inf
-        if self.is_halted():
+        if self.is_halted() or not self.steps_allowed():
             return math.inf
         return self._until_next_step_s()
 

@@ -1,0 +1,153 @@
+"""Unequal speeds in gossip, where a member's data count in proportion to its steps.
+
+A node says how much each member really counts, and warns of one that counts far too little. With
+`train.wait_for_slow` it takes no more steps than the slowest member. No update is ever weighted by
+speed.
+"""
+
+from __future__ import annotations
+
+import logging
+import sys
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from p2pfl.core.exchange.step_counts import BREAK_S, StepCounts
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.node import weighting
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
+
+log = logging.getLogger(__name__)
+
+_TOO_LITTLE = 0.25
+"""A member that counts under this part of its intended share is warned of."""
+_WARN_AFTER_S = 30.0
+"""A cold start or a single stall lowers a member's mean speed for less than this."""
+_COMMON_END = (
+    Capability.UPDATES
+    | Capability.UPDATES_WITH_ALL_ROWS
+    | Capability.SPARSE_UPDATES
+    | Capability.PLANS
+    | Capability.LOCKSTEP
+)
+"""A trainer with one of these is in a run by epochs or a lockstep, which sets its steps."""
+
+
+class Speeds:
+    """One node's view of the members' speeds."""
+
+    def __init__(self, node: Components) -> None:
+        self._warnings: list[str] = []
+        self._node = node
+        self._counts = StepCounts(node.id)
+        self._waits = node.config.waits_for_slow and not node.learner.is_loop
+        self._waited_at: dict[str, float] = {}
+        self._slow_since: dict[str, float] = {}
+        self._warned_of: set[str] = set()
+
+    def steps_allowed(self) -> int:
+        """Return how many steps the next cycle may have; 0 while the node has to wait."""
+        if not self._waits:
+            return sys.maxsize
+        self._observe()
+        now = self._node.clock()
+        room = self._counts.room(now, self._node.rest.pause_s(now))
+        self._waited_at = {peer: at for peer, at in self._waited_at.items() if peer in room}
+        self._waited_at |= {peer: now for peer, steps in room.items() if not steps}
+        return min(room.values(), default=sys.maxsize)
+
+    def waits_for(self) -> list[str]:
+        """Return the ids of the members that have lately held this node back."""
+        since = self._node.clock() - BREAK_S
+        return sorted(peer for peer, at in self._waited_at.items() if at > since)
+
+    def actual_shares(self, intended: Mapping[str, float]) -> dict[str, float]:
+        """Return how much these members count at their present speeds; none while nobody steps."""
+        speeds = self._counts.speeds()
+        weights = {member: share * speeds.get(member, 0.0) for member, share in intended.items()}
+        total = sum(weights.values())
+        return {member: weight / total for member, weight in weights.items()} if total else {}
+
+    def warnings(self) -> list[str]:
+        """Return one warning at most, for as long as its cause lasts."""
+        # packets prompt `check`, and a node that is left alone gets none
+        return [] if self._node.peers.is_alone() else self._warnings
+
+    def check(self) -> None:
+        """Measure the speeds, and log each member that counts too little once."""
+        node = self._node
+        if node.keeper is None and node.status is None:
+            return  # a lean simulation cannot afford a counter for each pair of nodes
+        self._observe()
+        now = node.clock()
+        speeds = self._counts.speeds()
+        self._slow_since = {one: self._slow_since.get(one, now) for one in self._too_slow(speeds)}
+        lasting = [one for one, since in self._slow_since.items() if now - since >= _WARN_AFTER_S]
+        self._warnings = []
+        if not lasting:
+            return
+        slowest = min(speeds[member] for member in lasting)
+        faster = [one for one, speed in speeds.items() if slowest < _TOO_LITTLE * speed]
+        fast = [one for one in faster if one not in self._slow_since]
+        slow = {member for member in lasting if not self._has_like_data(member, fast)}
+        if not slow:
+            return
+        self._warnings = [self._warning(slow, fast, max(speeds.values()) / slowest)]
+        if not slow <= self._warned_of:
+            self._warned_of |= slow
+            log.warning("%s", *self._warnings)
+
+    def _too_slow(self, speeds: Mapping[str, float]) -> list[str]:
+        if not speeds:
+            return []
+        intended = weighting.intended(self._node)
+        # where an older member states no rule, the shares are unknown, but speed counts as ever
+        shares = {member: intended.get(member, 1 / len(speeds)) for member in speeds}
+        mean = sum(shares[member] * speeds[member] for member in speeds) / sum(shares.values())
+        return [member for member, speed in speeds.items() if speed < _TOO_LITTLE * mean]
+
+    def _observe(self) -> None:
+        node = self._node
+        now = node.clock()
+        counts = {peer: node.peers.peer(peer).steps for peer in self._gossiping_peers()}
+        if self._is_gossiping and node.learner.has_data and not node.state.rule.schedule.is_idle:
+            counts[node.id] = node.state.own_steps
+        rest_s = node.rest.pause_s(now)
+        self._counts.observe(node.state.own_steps, counts, now, rest_s)
+
+    @property
+    def _is_gossiping(self) -> bool:
+        return self._node.mode.takes_exchanges and self._node.learner.plan is None
+
+    def _gossiping_peers(self) -> list[str]:
+        """Return the peers whose steps reach this node's model, at a rate that counts."""
+        if not self._is_gossiping:
+            return []
+        node = self._node
+        idle = node.state.rule.schedule.idle_peers
+        return [
+            peer
+            for peer in node.rpc.mixing(tuple(node.peers.trainers()))
+            if peer not in idle and not node.peers.supports(peer, _COMMON_END)
+        ]
+
+    def _has_like_data(self, member: str, others: list[str]) -> bool:
+        keeper = self._node.keeper
+        classes = keeper.absences_in_gossip() if keeper else None
+        return classes is not None and classes.are_alike(member, others)
+
+    def _warning(self, slow: set[str], fast: list[str], ratio: float) -> str:
+        node = self._node
+        of_fast = weighting.names(node, fast)
+        if not node.config.may_wait:
+            advice = "nodes cannot wait for each other with privacy or in robust mode"
+        elif node.learner.is_loop and node.id in fast:
+            advice = "a loop cannot wait in gossip, but by epochs it can, with at_most=1"
+        else:
+            advice = f"set train.wait_for_slow = true at {of_fast} (a task can wait, a loop cannot)"
+        return (
+            f"the data of {weighting.names(node, slow)} count under a quarter of their share, "
+            f"beside up to {ratio:.0f} times as many steps at {of_fast}; {advice}"
+        )
