@@ -8,8 +8,8 @@ Every command reads it the same way, in this order:
     a name on the LAN    through mDNS, for the same commands
 
 A word that fits two nodes of this device is refused, with the path of each. A name can also belong
-to a node with a --state-dir of its own, or to that of the system's service. If such a node has
-replaced the one that the name finds, it is taken, and a note says so.
+to a node with a --state-dir of its own, or to that of the system's service. Within a swarm, a
+name means the node that ran last, even beside a folder of that name, and a note says so.
 If no node matches, the error lists what was seen instead and which option to give.
 """
 
@@ -80,7 +80,7 @@ def state_dir_of(
     if not named and found == here and which != folder.name:  # a path means what it says
         return folder
     others = _namesakes(found[0], services, nfc(which), swarm)
-    return _current(found[0], others, which, is_path=found == here, must_run=must_run, quiet=quiet)
+    return _current(found[0], others, which, must_run=must_run, quiet=quiet)
 
 
 def _namesakes(found: Path, services: list[Path], which: str, swarm: str | None) -> list[Path]:
@@ -98,20 +98,17 @@ def _namesakes(found: Path, services: list[Path], which: str, swarm: str | None)
     return _distinct([found, *others])[1:]
 
 
-def _current(
-    found: Path, others: list[Path], which: str, *, is_path: bool, must_run: bool, quiet: bool
-) -> Path:
+def _current(found: Path, others: list[Path], which: str, *, must_run: bool, quiet: bool) -> Path:
     """Choose between the node that a name finds and its namesakes.
 
-    Within a swarm, one that runs replaces one that does not. If all are stopped, the one that was
-    started last does, but not a folder of that name, which a script may mean as a path.
+    Within a swarm, one that runs replaces one that does not. If all are stopped, the one that ran
+    last does.
     """
     if not others:
         return found
     other = max(others, key=_recency)
     alike = (one for one in others if _is_same_swarm(one, found) or (must_run and is_running(one)))
-    rivals = [one for one in alike if is_running(one) or not is_path]
-    chosen = found if is_running(found) else max([found, *rivals], key=_recency)
+    chosen = found if is_running(found) else max([found, *alike], key=_recency)
     if not quiet and (chosen != found or is_running(other) or _recency(other) > _recency(found)):
         rest = " or ".join(path_text(one) for one in (found, *others) if one != chosen)
         state = "runs" if is_running(chosen) else "is stopped"
@@ -124,9 +121,10 @@ def _current(
 
 
 def _recency(state_dir: Path) -> tuple[bool, float]:
-    """Whether a node runs, and when it was last started."""
+    """Whether a node runs, and when it last did; a restore writes neither of these files."""
+    files = [path for path in (state_dir / IDENTITY, state_dir / JOURNAL) if os.path.isfile(path)]
     try:
-        return is_running(state_dir), (state_dir / IDENTITY).stat().st_mtime
+        return is_running(state_dir), max((path.stat().st_mtime for path in files), default=0.0)
     except OSError:
         return False, 0.0
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -196,8 +198,7 @@ def test_a_name_follows_the_node_that_has_replaced_its_own(home, capsys, is_defa
     with started("second", at=1) as new:
         assert state_dir_of("anna") == state_dir_of("anna", must_run=True) == new.path
     capsys.readouterr()
-    # `restore` needs it stopped; but a script may mean a folder of that name as a path
-    assert state_dir_of("anna") == (new.path if is_default else old)
+    assert state_dir_of("anna") == new.path
     said = capsys.readouterr()
     assert not said.out
     assert all(path_text(path) in said.err for path in (old, new.path))
@@ -205,6 +206,25 @@ def test_a_name_follows_the_node_that_has_replaced_its_own(home, capsys, is_defa
     started(old, at=2).close()
     assert state_dir_of("anna") == old
     assert not capsys.readouterr().err
+
+
+def test_a_name_means_the_node_that_ran_last_even_if_another_was_started_later(home):
+    started("anna", at=2).close()
+    started("second", at=1).close()
+    Path("second", JOURNAL).touch()
+    assert state_dir_of("anna") == Path("second").absolute()
+
+
+def test_the_note_of_a_node_that_is_gone_is_removed_unless_its_disk_may_come_back(home):
+    started("anna").close()
+    for path in "second", "disk/third", "fourth":
+        started(path).close()
+    shutil.rmtree("second")
+    shutil.rmtree("disk")
+    Path("fourth", IDENTITY).unlink()
+    started("fourth").close()
+    noted = (json.loads(note.read_text())["path"] for note in Path("anna").glob("namesake-*"))
+    assert sorted(Path(path).name for path in noted) == ["fourth", "third"]
 
 
 def test_a_namesake_in_another_swarm_is_taken_only_where_a_running_node_is_needed(home, capsys):

@@ -249,8 +249,10 @@ def leave_notes(path: Path, name: str, node: str) -> None:
 
     Commands look for a name among the default state directories and in the current folder. Without
     these notes, they would take an abandoned node there for one with another `--state-dir`.
+    The notes of nodes that no longer exist are removed on the way.
     """
     own, defaults = os.path.realpath(path), []
+    _remove_outdated_notes(path)
     with suppress(OSError, StateError):
         usual = default_path("any", name)
         defaults = list(usual.parent.parent.glob(f"*/{usual.name}"))
@@ -263,6 +265,25 @@ def leave_notes(path: Path, name: str, node: str) -> None:
             is_namesake = (other / IDENTITY).is_file() and os.path.realpath(other) != own
             if is_namesake and not (note.is_file() and read_bounded(note) == text.encode()):
                 write_private(note, text)
+            if is_namesake:
+                _remove_outdated_notes(other)
+
+
+def _remove_outdated_notes(state_dir: Path) -> None:
+    for note in state_dir.glob(_NOTE.format("*")):
+        with suppress(OSError, StateError, ValueError):
+            path = _noted_path(note)
+            # without its parent, it may lie on a disk that is not mounted now
+            if path and path.parent.is_dir() and note.name != _NOTE.format(node_of(path)):
+                note.unlink()
+
+
+def _noted_path(note: Path) -> Path | None:
+    """Return the directory that a note names; None if it is damaged, or of a later release."""
+    with suppress(OSError, ValueError, TypeError, KeyError, RecursionError):
+        stated = json.loads(read_bounded(note))
+        return Path(stated["path"]) if stated["format"] == FORMAT else None
+    return None
 
 
 async def keep_notes(path: Path, name: str, node: str) -> None:
@@ -276,9 +297,7 @@ def noted_in(state_dir: Path) -> list[Path]:
     """The state directories of the nodes that have left a note here, and are still there."""
     found = []
     for note in sorted(state_dir.glob(_NOTE.format("*"))):
-        with suppress(OSError, StateError, ValueError, TypeError, KeyError, RecursionError):
-            stated = json.loads(read_bounded(note))
-            path = Path(stated["path"])
-            if stated["format"] == FORMAT and note.name == _NOTE.format(node_of(path)):
+        with suppress(OSError, StateError, ValueError):
+            if (path := _noted_path(note)) and note.name == _NOTE.format(node_of(path)):
                 found.append(path)
     return found
