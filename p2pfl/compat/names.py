@@ -311,6 +311,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
     ),
     "p2pfl.products.tables.reading.folder": _from("product_loader", "is_folder"),
     "p2pfl.products.tables.reading.sources": _from("product_loader", "ENDINGS"),
+    "p2pfl.results.rules.contributors": _from("results.rules.quorum", "QUORUM"),
 }
 """Old names in modules that remain."""
 
@@ -324,6 +325,7 @@ NAMES_OF_0_2 = frozenset(
         "p2pfl.loop.swarm",
         "p2pfl.products.tables.reading.folder",
         "p2pfl.products.tables.reading.sources",
+        "p2pfl.results.rules.contributors",
     ]
 )
 """The modules of `NAMES` whose old names need no notice."""
@@ -385,6 +387,10 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
         "keep_sealed": "results.keep_sealed",
         "today": "results.today",
         "run_number": "shared.record.run",
+    },
+    "results.retiring:Retiring": {
+        "extensions_for": "spreading.extensions_for",
+        "reach": "spreading.reach",
     },
     "results.shared_model:SharedModel": {
         "kept_classes": "teachers.kept_classes",

@@ -143,6 +143,7 @@ class Absences:
         absent = of_away.sum(axis=0)
         if own.size <= _CLASSES_MAX:
             self._levels = np.frexp(np.append(own, absent))[1].astype(np.uint8).tobytes()
+            record.known[node.id].stated = b"\0" + self._levels
         telling = (one for one in record.present if any(record.known[one].stated[1 + own.size :]))
         if older := [one for one in telling if self._is_of_0_14(one)]:
             told = self._rows(older, own.size)[:, 1].max(axis=0)

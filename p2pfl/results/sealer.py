@@ -152,6 +152,7 @@ class Sealer:
             wait_s=60 * max(config.stop.wait_minutes, least_minutes),
             names=tuple(map(printable, config.stop.sites)),
             is_excluded=self.record.is_excluded,
+            levels_of=self.record.levels_of,
             is_costly=learner.layout.size > LARGE_VALUES,
         )
         result_at = self.results.sealed.provenance.date if self.results.sealed else math.inf

@@ -155,6 +155,23 @@ def test_a_device_that_has_lost_its_state_returns_under_its_name():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("is_same_device", [True, False])
+def test_only_a_namesake_with_the_same_classes_ends_the_keeping_and_the_wait(is_same_device):
+    async def story(world, a, b, c, d):
+        assert a.node.sealer.sealing.ask_for_seal()
+        await asyncio.sleep(3)
+        await world.stop(c)
+        if is_same_device:
+            world.wipe(c)
+        d.name = "c"
+        world.start(c if is_same_device else d)
+        await asyncio.sleep(3)
+        return kept(a), list(a.node.sealer.sealing.roster.missing.values())
+
+    assert play(story, seal=True) == (([], []) if is_same_device else ([2], ["c"]))
+
+
+@pytest.mark.slow
 def test_a_pause_ends_even_if_its_member_no_longer_states_anything(monkeypatch):
     async def story(world, a, b, c, d):
         c.node.throttle.is_held = True

@@ -200,5 +200,31 @@ def test_a_node_that_may_not_finish_may_not_retire():
         a.node.sealer = None
         with pytest.raises(ConfigError, match="neither finish nor retire; run the command at b"):
             await retire_at(a, "c")
+        await world.stop(b)
+        await world.stop(a)
+        world.start(a)
+        a.node.sealer = None
+        with pytest.raises(ConfigError, match="neither finish nor retire; run the command at b"):
+            await retire_at(a, "c")
 
     play(story, seal=True)
+
+
+@pytest.mark.slow
+def test_namesakes_are_listed_with_their_states_and_without_the_replaced():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        world.wipe(c)
+        world.start(c)
+        await asyncio.sleep(2)
+        awaited = c.node.id
+        await world.stop(c)
+        d.name = "c"
+        world.start(d)
+        await asyncio.sleep(2)
+        with pytest.raises(ConfigError, match=rf"\({awaited[:8]}: awaited since ") as refusal:
+            await retire_at(a, "c")
+        assert (str(refusal.value).count("c ("), ": live)" in str(refusal.value)) == (2, True)
+        assert (await retire_at(a, awaited[:8]))["node"] == awaited
+
+    play(story)

@@ -2,7 +2,7 @@
 
 In a run with an end, the sites are fixed when `members` of them are first here together. Each then
 states them, until a seal records them. A later comer is added by the first seal that it signs with
-all the others, and a node with a new id replaces the absent site whose name it has. Where a study
+all the others, and a node with a new id may replace an absent site (`namesakes.py`). Where a study
 lists the names, the sites have met only when each name is here exactly once.
 
 A run without an end consists of the sites of its newest seal, and drops one after a day, or as soon
@@ -18,6 +18,7 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
 from p2pfl.core.results.seal import SITES_MAX, Seal
 from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.namesakes import replaced_members
 from p2pfl.results.rules.roster import Roster, roll_call
 from p2pfl.support.wall_clock import elapsed_s
 
@@ -30,6 +31,7 @@ class RunAttendance:
         wait_s: how long a run with an end waits for an absent site.
         now: monotonic seconds.
         result_at: Unix seconds at which the node's result was stored.
+        levels_of: see `replaced_members`.
 
     Attributes:
         members: how many sites the run is to have; 0 if it has no end.
@@ -49,6 +51,7 @@ class RunAttendance:
         wait_s: float,
         now: float,
         result_at: float,
+        levels_of: Callable[[str], bytes | None] = lambda _: None,
     ) -> None:
         self.listed = listed
         self.members = ledger.own.members
@@ -59,6 +62,8 @@ class RunAttendance:
         self._ledger = ledger
         self._peers = peers
         self._is_excluded = is_excluded
+        # a study's sites have approved who has each name, whatever its data are
+        self._levels_of = (lambda _: None) if listed else levels_of
         self._wait_s = wait_s
         self._now = self._all_here_at = now
         self._result_at = result_at
@@ -86,7 +91,9 @@ class RunAttendance:
         apart = {n for n in others if ledger.is_of_other_run(n) or not ledger.is_member(n)}
         behind = {node for node, one in ledger.statements.items() if one.run < ledger.own.run}
         excluded = self.silent | self.apart | apart | behind
-        self.roster = roll_call(ledger.me, ledger.statements, self._peers, self.sites, excluded)
+        self.roster = roll_call(
+            ledger.me, ledger.statements, self._peers, self.sites, excluded, self._levels_of
+        )
         if not self.roster.missing:
             self._all_here_at = now
         if not self.roster.awaited and best is not None:
@@ -187,7 +194,11 @@ class RunAttendance:
         alike = (item for item in ledger.of_epoch().items() if item[1].layout == ledger.own.layout)
         sites = {node: one.name for node, one in alike if one.has_data}
         here = {node: sites[node] for node in ledger.present() if node in sites}
-        away = {name: node for node, name in sites.items() if name not in here.values()}
+        absent = {node: name for node, name in sites.items() if node not in here}
+        replaced = replaced_members(
+            absent, here, were_together=lambda *_: False, levels_of=self._levels_of
+        )
+        away = {name: node for node, name in absent.items() if node not in replaced}
         return here | {node: name for name, node in away.items()}
 
     def _has_waited_a_day(self) -> bool:

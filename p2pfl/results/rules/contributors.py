@@ -11,9 +11,8 @@ import math
 from collections.abc import Iterable, Mapping
 
 from p2pfl.results.rules.members import PATIENCE, Advance, MemberRecord
+from p2pfl.results.rules.quorum import is_quorum
 
-QUORUM = 0.9
-"""More than this share must take part: in a swarm of up to ten, everybody."""
 _FAR_BEHIND = 2
 """A member is far behind if another has taken more than so many times its steps."""
 _UPDATES_OF_SLOW = 3
@@ -80,7 +79,7 @@ class Contributors:
     @property
     def are_training(self) -> bool:
         """Whether nearly all that the swarm waits for train at present."""
-        return len(self.awaited & self._record.training) > QUORUM * len(self.awaited)
+        return is_quorum(len(self.awaited & self._record.training), len(self.awaited))
 
     @property
     def missing(self) -> float:
@@ -94,7 +93,8 @@ class Contributors:
         expected = max(
             len(self.awaited), len((self._parts.keys() | self.awaited) & self._record.here)
         )
-        return len(self._done()) > max(QUORUM * expected, 1)
+        done = len(self._done())
+        return done > 1 and is_quorum(done, expected)
 
     def _done(self) -> dict[str, str]:
         """Return the names by id of those who have done their part."""

@@ -4,7 +4,7 @@
     away       the failure detector misses it, it says that it is paused, or it has taken no step
                that counts while this node trained for `STALLED_S`; in a shorter break it is
                neither training nor away
-    given up   it has been away for `GIVEN_UP_S`, or another node has taken its name
+    given up   it has been away for `GIVEN_UP_S`, or a newcomer has replaced it (`namesakes.py`)
     excluded   it is denied, revoked or retired (`../decisions.py`); like given up, while that holds
 
 One that trains again is a member again. Silence alone says nothing, in a large swarm or on a slow
@@ -26,6 +26,7 @@ from typing import NamedTuple
 from p2pfl.core.membership.peer_table import Peer, PeerTable
 from p2pfl.core.results.node_state import Denial, KnownMember, Retirement
 from p2pfl.core.results.provenance import DAY_S, Provenance
+from p2pfl.results.rules.namesakes import replaced_members
 
 GIVEN_UP_S = 7 * DAY_S
 """So long are a member's classes kept. Serving waits a day, which would not outlast a weekend."""
@@ -72,7 +73,7 @@ class Member:
         joined_at: when it was first seen to train; None if it has not trained in this run.
         trained_at, date: when it last did, in monotonic and in Unix seconds.
         expected_until: it is not away before this time.
-        stated: its latest extension `classes`; see `absences.py`.
+        stated: its latest extension `classes`; see `absences.py`. This node's own is here too.
         paused_in: the incarnation that has said that it is paused.
         told_beside: those who were here when a peer told of its absence, so none has replaced it.
         can_seal: its latest packet has said so.
@@ -203,13 +204,19 @@ class MemberRecord:
 
     def _forget(self, was_live: Mapping[str, bool]) -> None:
         known, self.crowded_out = self.known, set()
-        gone = sorted(known.keys() - self._is_live, key=lambda node: (known[node].trained_at, node))
+        gone = sorted(known.keys() - self._is_live, key=self._worth_remembering)
         for place, node in enumerate(reversed(gone)):
             was_here = was_live.get(node) or known[node].expected_until > -math.inf
             if was_here and len(self._is_live) >= self._limit and not self._is_banned(node):
                 self.crowded_out.add(node)
             if node in self.crowded_out or not self._is_kept(node) or place >= self._limit:
                 del known[node]
+
+    def _worth_remembering(self, node: str) -> tuple[bool, float, str]:
+        """Order the members so that a full record keeps those that it waits for."""
+        one = self.known[node]
+        is_awaited = one.joined_at is not None and not (one.is_given_up or self.is_excluded(node))
+        return is_awaited, one.trained_at, node
 
     def _is_kept(self, node: str) -> bool:
         """A denied node stays known in later runs, since `--deny` may give its name."""
@@ -219,26 +226,46 @@ class MemberRecord:
         self.present, self.away = set(), set()
         gone = self.known.keys() - self.here
         self.excluded = tuple(sorted(filter(self.is_excluded, gone)))
-        joins = (
-            (one.joined_at, one.name, node)
-            for node, one in self.known.items()
-            if one.joined_at is not None
-        )
-        last_join = {name: (at, node) for at, name, node in sorted(joins)}
-        for node, one in self.known.items():
+        known = self.known
+        for node, one in known.items():
             if node == self.me or one.joined_at is None or one.is_given_up:
                 continue
             is_gone = node not in self.here and now > one.expected_until
             is_stalled = node not in self.training and one.trained_at < self._stalled_before
-            # a device that has lost its state returns under its name
-            at, namesake = last_join[one.name]
-            is_replaced = is_gone and at > one.trained_at and namesake not in one.told_beside
             if not (is_gone or is_stalled or one.paused_in is not None):
                 self.present.add(node)
-            elif is_replaced or now - one.trained_at > GIVEN_UP_S:
+            elif now - one.trained_at > GIVEN_UP_S:
                 one.is_given_up = True
-            elif node not in self.excluded:
+            elif not self.is_excluded(node):
                 self.away.add(node)
+        if self.away:
+            self._give_up_replaced()
+
+    def _give_up_replaced(self) -> None:
+        known = self.known
+        absent = {node: known[node].name for node in self.away - self.here}
+        # after a restart, those who were here have a moment to be found
+        present = {node: known[node].name for node in (self.here & known.keys()) | self.present}
+        for node in replaced_members(
+            absent, present, were_together=self._were_together, levels_of=self.levels_of
+        ):
+            known[node].is_given_up = True
+            self.away.remove(node)
+
+    def _were_together(self, first: str, second: str) -> bool:
+        one, other = self.known[first], self.known[second]
+        if one.joined_at is None or other.joined_at is None:  # a newcomer has yet to train
+            return True
+        if first in other.told_beside or second in one.told_beside:
+            return True
+        return max(one.joined_at, other.joined_at) <= min(one.trained_at, other.trained_at)
+
+    def levels_of(self, node: str) -> bytes | None:
+        """Return the bit length of a member's count of each class; see `replaced_members`."""
+        stated = self.known[node].stated if node in self.known else b""
+        if not stated and node in self._peers.reachability.indirect:
+            return None
+        return stated[1 : 1 + len(stated) // 2]
 
     def silent(self) -> list[str]:
         """Return those that have trained, and have lately gone without a goodbye."""
@@ -260,7 +287,10 @@ class MemberRecord:
 
     def on_told(self, node: str, name: str, trained_at: float, date: float, stated: bytes) -> None:
         """Take what a peer knows of an absent member, which revives none that is given up."""
-        if node in self.here or (node not in self.known and len(self.known) >= self._limit):
+        if node in self.here:
+            return
+        # members that are given up make room, since they are forgotten first
+        if node not in self.known and self._count_current() >= self._limit:
             return
         one = self.member(node)
         if one.name in ("", node[:8]):
@@ -271,6 +301,9 @@ class MemberRecord:
         one.date = max(one.date, date)
         # either of the two may have slept while the member got a new class
         one.stated = bytes(map(max, zip_longest(one.stated, stated, fillvalue=0)))
+
+    def _count_current(self) -> int:
+        return sum(not one.is_given_up for one in self.known.values())
 
     def saved(self, layout: str, now: float) -> tuple[KnownMember, ...]:
         """Return what a restart must know; `layout` identifies the model's classes."""

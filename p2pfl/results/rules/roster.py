@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Site, Unsigned, Why
 from p2pfl.core.wire.capabilities import Capability
+from p2pfl.results.rules.namesakes import replaced_members
+from p2pfl.results.rules.quorum import is_quorum
 from p2pfl.results.rules.statement import Statement
-
-_QUORUM = 0.9
-"""More than this share must train: in a swarm of up to ten, everybody."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +38,7 @@ class Roster:
     def has_quorum(self) -> bool:
         """Whether nearly all are here and train."""
         size = len(self.sites) + len(self.unable) + len(self.missing)
-        return size - len(self.awaited) > _QUORUM * size
+        return is_quorum(size - len(self.awaited), size)
 
     @property
     def ids(self) -> tuple[str, ...]:
@@ -69,6 +68,7 @@ def roll_call(
     peers: PeerTable,
     expected: Mapping[str, str],
     excluded: Collection[str],
+    levels_of: Callable[[str], bytes | None] = lambda _: None,
 ) -> Roster:
     """Sort the sites.
 
@@ -76,6 +76,7 @@ def roll_call(
         statements: by author, this node's included.
         expected: names by id, of those that belong to the swarm even if they are away.
         excluded: members that count as away, since they never answer.
+        levels_of: see `replaced_members`.
     """
     layout = statements[me].layout
     here = {node for node in (*statements, *expected) if node == me or peers.is_member(node)}
@@ -92,11 +93,14 @@ def roll_call(
         if statement.is_paused:
             paused[node] = statement.name
     present = {site.node: site.name for site in sites} | unable
-    # a site that has lost its identity comes back under its name
-    new_names = {name for node, name in present.items() if node not in expected}
-    missing = {
-        n: name for n, name in expected.items() if n not in present and name not in new_names
-    }
+    absent = {node: name for node, name in expected.items() if node not in present}
+    replaced = replaced_members(
+        absent,
+        present,
+        were_together=lambda one, other: one in expected and other in expected,
+        levels_of=levels_of,
+    )
+    missing = {node: name for node, name in absent.items() if node not in replaced}
     return Roster(tuple(sites), paused, unable, missing)
 
 

@@ -100,7 +100,7 @@ class Terms:
         wait_s: for an absent site, in a run with an end.
         names: of the sites that a study lists; empty if any will do.
         is_costly: the model is so large that it is sealed only in a run with an end.
-        is_excluded: see `MemberRecord`.
+        is_excluded, levels_of: see `MemberRecord`.
     """
 
     run: int
@@ -108,6 +108,7 @@ class Terms:
     names: tuple[str, ...] = ()
     is_costly: bool = False
     is_excluded: Callable[[str], bool] = lambda _: False
+    levels_of: Callable[[str], bytes | None] = lambda _: None
 
 
 class Sealing:
@@ -137,6 +138,7 @@ class Sealing:
             wait_s=terms.wait_s,
             now=situation.now,
             result_at=result_at,
+            levels_of=terms.levels_of,
         )
         self.pace = SealPace(situation.steps)
         self.plateau = Plateau(situation.steps)

@@ -1,5 +1,7 @@
 """When a swarm has trained together."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from p2pfl.core.membership.peer_table import Peer
@@ -11,6 +13,7 @@ class Peers:
     """All are here and speak all the time, but for those named."""
 
     silent = left = ""
+    reachability = SimpleNamespace(indirect={})
 
     def unsuspected(self):
         return set("abcdefghi") - set(self.silent + self.left)

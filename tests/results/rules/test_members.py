@@ -66,3 +66,23 @@ def test_a_live_member_for_which_a_full_table_has_no_room_is_neither_away_nor_wa
     del swarm.steps["d"]
     assert swarm.after(5, silent="d") == "abc"
     assert not record.away
+
+
+def test_a_record_that_is_full_of_former_members_takes_and_keeps_an_absent_one():
+    swarm = Watched("ab")
+    record = swarm.contributors.record
+    swarm.peers.present = lambda: ["a", "b"]
+    for number in range(16):
+        former = record.member(f"former {number}")
+        former.joined_at, former.trained_at, former.is_given_up = 0, swarm.now, True
+    record.on_told("x", "x", 0, 0, b"")
+    swarm.after(1)
+    assert record.away == {"x"}
+
+
+def test_hearsay_only_adds_to_what_a_member_has_stated_of_its_classes():
+    record = Watched("ab").contributors.record
+    record._peers.present = lambda: ["a", "b"]
+    record.member("x").stated = bytes([0, 9, 0])
+    record.on_told("x", "x", 0, 0, bytes([0, 2, 5]))
+    assert record.known["x"].stated == bytes([0, 9, 5])
