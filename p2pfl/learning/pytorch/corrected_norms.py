@@ -20,7 +20,6 @@ import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from inspect import getfullargspec
 from typing import Any
 
 import numpy as np
@@ -34,7 +33,13 @@ from torch.overrides import TorchFunctionMode
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.pytorch.batch_meter import BatchMeter
 from p2pfl.learning.pytorch.bus import download, upload
-from p2pfl.learning.pytorch.hooks import hook_around, is_hooked, put_first
+from p2pfl.learning.pytorch.hooks import (
+    has_both_hooks,
+    has_global_hooks,
+    hook_around,
+    is_hooked,
+    put_first,
+)
 
 _Statistics = tuple[Tensor, Tensor]
 """The means and the variances."""
@@ -46,7 +51,7 @@ class CorrectedNorms:
     def __init__(self, layers: Sequence[_BatchNorm]) -> None:
         self._layers = layers
         self._corrected: list[_CorrectedLayer] = []
-        self._hooks: ExitStack | None = None
+        self._has_hooks = False
         self.meter = BatchMeter(layers)
         self.channels = self.meter.channels
         self.is_bypassed = False
@@ -56,10 +61,8 @@ class CorrectedNorms:
         self.meter.start()
         for one in self._corrected:
             one.apply()
-        if self._corrected and self._hooks is None:
-            self._hooks = ExitStack()
-            for one in self._corrected:
-                self._hooks.enter_context(one.hook())
+        if self._corrected and not self._has_hooks:
+            self._has_hooks = True
             if "torch._dynamo" in sys.modules:  # code that is compiled already misses a new hook
                 torch.compiler.reset()
 
@@ -74,9 +77,9 @@ class CorrectedNorms:
     def remove(self) -> None:
         """See `BatchNorms`."""
         self.suspend()
-        if self._hooks is not None:
-            self._hooks.close()
-            self._hooks = None
+        for one in self._corrected:
+            one.hooks.close()
+        self._has_hooks = False
 
     def take_statistics(self) -> Vector:
         """See `BatchNorms`."""
@@ -109,6 +112,7 @@ class _CorrectedLayer:
 
     Attributes:
         correction: see `BatchNorms.correct_by`.
+        hooks: closing it takes them off the layer.
         sums: of the means and the variances of its batches, and their number; (3, channels).
         was_transformed: it has run under `torch.func`, which bars the correction's side effects.
     """
@@ -118,20 +122,20 @@ class _CorrectedLayer:
     def __init__(self, layer: Any) -> None:
         self._layer = layer
         self.sums = layer.running_mean.new_zeros(3, len(layer.running_mean), dtype=torch.float32)
-        self.is_applied = self.was_transformed = self._may_repeat = False
+        self.is_applied = self.was_transformed = self._is_plain = False
+        self.hooks = ExitStack()
 
     def apply(self) -> None:
         layer, self.is_applied = self._layer, True
-        is_plain = getattr(layer.forward, "__func__", None) is _BatchNorm.forward
-        self._may_repeat = put_first(layer) and is_plain  # or another hook's result would be lost
+        self._is_plain = getattr(layer.forward, "__func__", None) is _BatchNorm.forward
+        # a script may have cleared them, along with its own
+        if not has_both_hooks(layer):
+            self.hooks.close()
+            self.hooks = hook_around(layer, self._before, self._after)
+        put_first(layer)
         if self.sums.device != (device := layer.running_mean.device):
             with torch.inference_mode(False):
                 self.sums, self.correction = self.sums.to(device), self.correction.to(device)
-
-    def hook(self) -> ExitStack:
-        """Hook the layer, unless its `forward` takes further arguments."""
-        takes_more = len(getfullargspec(type(self._layer).forward).args) > 2
-        return ExitStack() if takes_more else hook_around(self._layer, self._before, self._after)
 
     def _is_due(self, layer: Any) -> bool:
         return bool(layer.training and self.is_applied and is_hooked(layer))
@@ -142,11 +146,18 @@ class _CorrectedLayer:
             if not _is_traced(args):
                 _THREAD.enter(_Interception(layer, self._batch_norm))
 
-    def _after(self, layer: Any, args: Sequence[Any], output: Tensor) -> Tensor:
+    def _after(
+        self, layer: Any, args: Sequence[Any], output: Tensor, *, is_global: bool = False
+    ) -> Tensor:
         # after a graph break, one hook may be compiled and the other not
         if _THREAD.modes and _THREAD.modes[-1].layer is layer:
-            _THREAD.leave()
-        elif self._is_due(layer) and self._may_repeat and not _is_traced(args):
+            if not is_global:
+                _THREAD.leave()
+            return output
+        # only the first hook may repeat the pass, or another's result would be lost
+        if has_global_hooks() and not is_global:
+            return output
+        if self._is_due(layer) and self._is_plain and not _is_traced(args):
             has_batch = args and output is not None and output.numel()  # None after an error
             return self._once_more(layer, args[0]) if has_batch else output
         return output

@@ -2,6 +2,7 @@
 
 import copy
 import pickle  # noqa: TID251 (as torch.save does with a whole model)
+from collections import OrderedDict
 from functools import partial
 
 import numpy as np
@@ -78,6 +79,31 @@ def test_a_subclass_keeps_its_own_forward_pass():
     assert_near(layer(X), CORRECTED.relu())
 
 
+class Masked(nn.BatchNorm1d):
+    def forward(self, x, mask=None):
+        y = super().forward(x)
+        return y if mask is None else mask * y
+
+
+def test_a_subclass_may_take_further_arguments():
+    norms = corrected(layer := Masked(2))
+    assert_near(layer(X), CORRECTED)
+    assert_near(layer(X, 2), 2 * CORRECTED)
+    assert_near(layer(mask=3, x=X), 3 * CORRECTED)
+    norms.take_statistics()
+    assert not norms.is_bypassed
+
+
+@pytest.mark.slow
+def test_a_subclass_that_is_kept_out_of_compiled_code_is_corrected():
+    @torch.compiler.disable
+    class Uncompiled(WithActivation):
+        pass
+
+    corrected(layer := Uncompiled(2))
+    assert_near(compiled(nn.Sequential(layer), fullgraph=False)(X), CORRECTED.relu())
+
+
 def test_copies_have_only_the_scripts_hooks_and_so_has_the_layer_afterwards():
     (layer := nn.BatchNorm1d(2)).register_forward_hook(doubled)
     before, norms = pickle.dumps(layer), corrected(layer)
@@ -119,13 +145,45 @@ def test_a_pass_that_fails_leaves_no_mode_behind(error):
     assert not torch.overrides.has_torch_function((X,))
 
 
-def test_a_layer_whose_hooks_were_cleared_runs_plainly_and_is_noticed():
+def test_a_layer_whose_hooks_were_cleared_within_a_step_runs_plainly_and_is_noticed():
     norms = corrected(layer := nn.BatchNorm1d(2))
     layer._forward_hooks.clear()
     assert_near(layer(X), PLAIN)
     assert not torch.overrides.has_torch_function((X,))
     norms.take_statistics()
     assert norms.is_bypassed
+
+
+@pytest.mark.parametrize("table", ["_forward_hooks", "_forward_pre_hooks"])
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_hooks_that_a_script_has_cleared_are_back_at_the_next_step(table, is_replaced):
+    norms = corrected(layer := WithActivation(2))
+    if is_replaced:
+        setattr(layer, table, OrderedDict())
+    getattr(layer, table).clear()
+    norms.apply()
+    assert_near(layer(X), CORRECTED.relu())
+    assert_near(pickle.loads(pickle.dumps(layer))(X), PLAIN.relu())
+    norms.remove()
+    assert layer._forward_hooks == layer._forward_pre_hooks == {}
+
+
+@pytest.mark.parametrize("prepare", BOTH_WAYS)
+def test_a_global_hook_gets_the_corrected_output_and_keeps_its_result(prepare):
+    norms = corrected(layer := nn.BatchNorm1d(2, momentum=0.5))
+    with nn.modules.module.register_module_forward_hook(doubled):
+        norms.apply()
+        assert_near(prepare(lambda x: layer(x))(X), 2 * CORRECTED)
+        norms.remove()
+    assert layer.running_mean.tolist() == pytest.approx([0, 12.5], abs=0.01)
+    assert not nn.modules.module._global_forward_hooks
+
+
+def test_the_global_hook_of_the_correction_goes_with_the_last_of_the_script():
+    with nn.modules.module.register_module_forward_hook(doubled):
+        norms = corrected(nn.BatchNorm1d(2))
+    norms.apply()
+    assert not nn.modules.module._global_forward_hooks
 
 
 @pytest.mark.slow
@@ -169,14 +227,10 @@ def test_compiled_code_can_list_the_buffers_and_swap_them():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["compiled subclass", "further argument", "forward", "torch.func"])
+@pytest.mark.parametrize("way", ["compiled subclass", "forward", "torch.func"])
 def test_a_pass_that_cannot_be_corrected_runs_plainly_and_is_noticed(way):
-    class Masked(nn.BatchNorm1d):
-        def forward(self, x, mask=1):
-            return mask * super().forward(x)
-
-    kinds = {"compiled subclass": WithActivation, "further argument": Masked}
-    norms = corrected(layer := kinds.get(way, nn.BatchNorm1d)(2))
+    kind = WithActivation if way == "compiled subclass" else nn.BatchNorm1d
+    norms = corrected(layer := kind(2))
     layer.track_running_stats = way != "torch.func"
     forward = {
         "compiled subclass": compiled(lambda x: checkpoint(layer, x, use_reentrant=False)),
@@ -322,6 +376,19 @@ def test_torchscript_never_sees_the_hooks_whose_types_it_would_refuse():
     corrected(model.norm)
     assert torch.allclose(torch.jit.script(model)(X)[:2], PLAIN, atol=1e-3)
     assert torch.allclose(model(X)[:2], CORRECTED, atol=1e-3)
+
+
+class Scaled(nn.BatchNorm1d):
+    def forward(self, x, factor: float = 1.0):
+        own = self.running_mean, self.running_var, self.weight, self.bias
+        return factor * nn.functional.batch_norm(x, own[0], own[1], own[2], own[3], self.training)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")
+def test_a_subclass_with_further_arguments_can_be_scripted_in_mid_run():
+    corrected(layer := Scaled(2))
+    assert_near(torch.jit.script(layer)(X, 2.0), 2 * PLAIN)
+    assert_near(layer(X, 2.0), 2 * CORRECTED)
 
 
 @pytest.mark.slow
