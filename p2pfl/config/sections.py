@@ -122,7 +122,12 @@ class GossipConfig(WithAuto):
         description="wire encoding: float32, float16, int8 or near (under 3 bits a value); auto "
         "picks one, and a share of the model, for each link",
     )
-    part: float = Field(1.0, gt=0, le=1, description="largest share of the model in an exchange")
+    part: float = Field(
+        1.0,
+        gt=0,
+        le=1,
+        description="largest share of the model in an exchange; up to 256 values always go whole",
+    )
     last_mix_s: NonNegative = Field(60.0, description="has no effect, and warns of that")
     mixing_rule: str = Field(
         "staleness", description="chooses each exchange's mixing weight; you can register your own"
