@@ -385,7 +385,6 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
         "final_weights": "compat.adapters:final_weights",
         "keep": "results.keep",
         "keep_sealed": "results.keep_sealed",
-        "today": "results.today",
         "run_number": "shared.record.run",
     },
     "results.retiring:Retiring": {

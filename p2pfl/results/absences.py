@@ -208,7 +208,14 @@ class Absences:
     def _described(self, node: str) -> dict[str, Any]:
         one = self._record.known[node]
         since = datetime.fromtimestamp(max(int(one.date), 0), UTC)
-        whose = f"of {one.name}" if one.stated else f"that {one.name} may have"
+        record = self._record
+        has_namesake = any(
+            record.known[other].name == one.name for other in {*record.present, record.me} - {node}
+        )
+        name = f"{one.name} ({node[:8]})" if has_namesake else one.name
+        whose = f"of {name}" if one.stated else f"that {name} may have"
+        # a namesake may be the same device, with a new id and other data
+        fix = f"if it has gone for good, run `p2pfl retire {node[:8]}`; " if has_namesake else ""
         return {
             "node": node,
             "name": one.name,
@@ -216,7 +223,7 @@ class Absences:
             # members read the status, and kept classes are ones that this node lacks
             "classes": self._kept[node] if self._tells else None,
             "text": f"keeping classes {one_line(whose)}, away since {since:%Y-%m-%d %H:%M} UTC; "
-            "train.keep_classes = false stops that",
+            f"{fix}train.keep_classes = false stops that",
         }
 
     def kept_classes(self) -> list[dict[str, Any]]:

@@ -45,7 +45,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.listing import Listing, Unsealed, model_id
-from p2pfl.core.results.node_state import Denial
+from p2pfl.core.results.node_state import Denial, KnownMember
 from p2pfl.core.results.provenance import (
     BEST,
     HISTORY,
@@ -355,6 +355,14 @@ class Keeper:
     def denials(self) -> dict[str, Denial]:
         """Return what operators have denied for the whole swarm, by id."""
         return self.shared.record.denied()
+
+    def known_members(self) -> tuple[KnownMember, ...]:
+        """Return the peers that have trained in this run or are denied, also the absent ones."""
+        return self.shared.record.saved("", self._node.clock())
+
+    def today(self) -> float:
+        """Return the Unix seconds that their dates compare with."""
+        return self.results.today()
 
     def absences_in_gossip(self) -> Absences | None:
         """Return what follows absent members; None in a run by epochs or a lockstep."""

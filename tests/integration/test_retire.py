@@ -53,3 +53,10 @@ async def test_a_device_is_retired_returns_and_is_denied_by_its_name(nodes, tmp_
     assert json.loads(again.out)["node"] == clara.id
     clara.start()
     await boris.until(lambda now: clara.id in alive(now) and not now["retired"])
+
+    at = "--at", str(boris.state_dir)
+    assert "is denied; to undo this" in (await p2pfl("deny", "clara", *at)).out
+    await boris.until(lambda now: now["denied"] == [clara.id] and clara.id not in alive(now))
+    assert (await p2pfl("allow", "clara", *at)).code == 0
+    await boris.until(lambda now: clara.id in alive(now))
+    assert (await anna.until(lambda now: now["cycles"]))["denied"] == [clara.id]  # its own --deny

@@ -166,6 +166,8 @@ def test_only_a_namesake_with_the_same_classes_ends_the_keeping_and_the_wait(is_
         d.name = "c"
         world.start(c if is_same_device else d)
         await asyncio.sleep(3)
+        for one in describe(a.node)["kept_classes"]:
+            assert f"`p2pfl retire {one['node'][:8]}`" in one["text"]
         return kept(a), list(a.node.sealer.sealing.roster.missing.values())
 
     assert play(story, seal=True) == (([], []) if is_same_device else ([2], ["c"]))
