@@ -21,6 +21,7 @@ nav:
       - How a node works: node.md
       - Discovery: discovery.md
       - Churn: churn.md
+      - Which model you get: which-model.md
       - Choose a way to train: modes.md
       - Glossary: glossary.md
   - Train:
@@ -30,7 +31,7 @@ nav:
       - Decide together: together.md
       - Lockstep: lockstep.md
       - The end of a run: results.md
-      - Seals and kept models: seals.md
+      - Seals and checkpoints: seals.md
   - Operate:
       - Operate a swarm: operate.md
       - Deployment: deployment.md
