@@ -7,11 +7,13 @@ import math
 import os
 import secrets
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
+
+from pydantic import ValidationError
 
 from p2pfl import product_loader
 from p2pfl.build.options import TASK_OPTIONS, state_path
@@ -44,7 +46,8 @@ log = logging.getLogger(__name__)
 
 _PLACEHOLDER_ID = "0" * 32
 """Stands in for the node id until the state directory is opened."""
-_NOT_SHARING = {"share_stats": False}
+_STORED = ("swarm", "privacy", *TASK_OPTIONS)
+"""The options of a task that its state directory remembers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,7 +239,7 @@ def _role(
         option = min(given).replace("_", "-")
         raise ConfigError(f"--{option} is for a table (csv, tsv, xlsx, parquet), not {config.task}")
     if make_learner is None:
-        return from_task(_with_earlier_sharing(config), seed)
+        return from_task(config, seed)
     if not config.shares_stats:
         raise ConfigError(
             "--no-share-stats is for a table or a task, since a loop publishes its scores; "
@@ -245,14 +248,42 @@ def _role(
     return Role(config, make_learner)
 
 
-def _with_earlier_sharing(config: DeviceConfig) -> DeviceConfig:
-    """Keep the `--no-share-stats` of a task's last start, as a table's node does."""
-    if "share_stats" not in config.table.model_fields_set:
-        with suppress(StateError):
-            if state_files.read_task(_likely_state_path(config)).get("table") == _NOT_SHARING:
-                log.warning("--no-share-stats holds as at the last start; --share-stats ends that")
-                return config.model_copy(update={"table": TableConfig(share_stats=False)})
-    return config
+def _with_earlier_sharing(config: DeviceConfig, *, must_share: bool) -> DeviceConfig:
+    """Keep the `--no-share-stats` of a task's last start, also where it only may have had it.
+
+    Args:
+        must_share: the task publishes statistics itself, so none of its starts can have had it.
+    """
+    if "share_stats" in config.table.model_fields_set:
+        return config
+    path = _likely_state_path(config)
+    try:
+        if not _has_withheld(state_files.read_task(path), path / state_files.TASK):
+            return config
+        log.warning("--no-share-stats holds as at the last start; --share-stats ends that")
+    except StateError:
+        if must_share:
+            return config
+        log.warning(
+            "%s is damaged or cannot be read, so the last start may have had --no-share-stats; "
+            "that holds from now on, and --share-stats ends it",
+            path / state_files.TASK,
+        )
+    return config.model_copy(update={"table": TableConfig(share_stats=False)})
+
+
+def _has_withheld(stored: dict[str, Any], file: Path) -> bool:
+    """Read that from the options of a task or a table.
+
+    Raises:
+        StateError: a key is unknown, so it may be the one that has said so.
+    """
+    if stored.keys() - {*_STORED, "table", "split", "source"}:
+        raise StateError(f"{file} has an unknown key")
+    try:
+        return not TableConfig.model_validate(stored.get("table", {})).share_stats
+    except ValidationError:
+        raise StateError(f"{file} has an invalid table") from None
 
 
 def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
@@ -270,12 +301,13 @@ def _from_task(
 ) -> Role:
     task, shard = load_task(config, allow_code=allow_code, in_memory=in_memory)
     task = replace(task, is_embedded=is_embedded)
+    config = _with_earlier_sharing(config, must_share=bool(task.swarm_scaling))
     # `export` must never run the program that an object came from, as if it were a task file
     source = str(task.path or task.name) if in_memory is None else config.task
     located = config.model_copy(update={"task": source})
-    stored: dict[str, Any] = dict.fromkeys(("swarm", "privacy", *TASK_OPTIONS), True)
+    stored: dict[str, Any] = dict.fromkeys(_STORED, True)
     if not config.shares_stats:
-        stored["table"] = set(_NOT_SHARING)
+        stored["table"] = {"share_stats"}
     recipe = located.model_dump_json(include=stored)
     label = task.name + (f"-{shard.index + 1}-of-{shard.count}" if shard else "")
     if task.swarm_scaling:

@@ -41,3 +41,30 @@ async def test_a_task_that_needs_to_publish_statistics_is_refused(start):
     with pytest.raises(ConfigError, match="swarm_scaling publishes statistics, which --no-share"):
         async with start(task=points(swarm_scaling=True), **WITHHOLDING):
             pass
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '{"format": 1, "swa',
+        '{"format": 2}',
+        '{"format": 1, "tablg": {"share_stats": false}}',
+        '{"format": 1, "table": {"share_staus": false}}',
+    ],
+)
+async def test_a_task_whose_options_are_damaged_withholds_and_says_why(
+    start, tmp_path, caplog, text
+):
+    (tmp_path / "anna").mkdir()
+    (tmp_path / "anna" / "task.json").write_text(text)
+    async with start() as anna:
+        assert not anna.node.config.shares_stats
+    assert "task.json is damaged or cannot be read, so the last start may have" in caplog.text
+    assert not task_config(tmp_path / "anna").shares_stats
+
+
+async def test_a_task_that_always_publishes_statistics_starts_with_damaged_options(start, tmp_path):
+    (tmp_path / "anna").mkdir()
+    (tmp_path / "anna" / "task.json").write_text("{")
+    async with start(task=points(swarm_scaling=True)) as anna:
+        assert anna.node.config.shares_stats

@@ -155,10 +155,19 @@ def read_key_file(path: Path) -> str:
     lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
     if not lines:
         raise ConfigError(f"key file {path} holds no key; expected p2pfl-...")
-    if is_open_to_others(path.stat().st_mode):
+    if _can_others_read(path):
         # only a warning: FAT file systems, as on USB sticks, have no permissions
         log.warning("others on this device can read key file %s; `chmod 600 %s`", path, path)
     return _unwrapped(lines)
+
+
+def _can_others_read(path: Path) -> bool:
+    mode = path.stat().st_mode
+    credentials = os.environ.get("CREDENTIALS_DIRECTORY")
+    if credentials and path.resolve().parent == Path(credentials).resolve():
+        # systemd lets its service in by an ACL, whose mask shows as the bits of the group
+        mode &= ~stat.S_IRWXG
+    return is_open_to_others(mode)
 
 
 def _unwrapped(lines: list[str]) -> str:

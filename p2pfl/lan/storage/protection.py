@@ -92,7 +92,8 @@ class Protection(BaseModel):
         changes: those that `change_protection` allowed, with their times.
     """
 
-    model_config = ConfigDict(frozen=True)
+    # a key whose name is garbled must not fall back to its default, which protects less
+    model_config = ConfigDict(frozen=True, extra="forbid")
 
     format: int = FORMAT
     access: Literal["open", "key", "certificate", "unknown"]

@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 from typing import Literal
 
-from pydantic import BaseModel
+from pydantic import BaseModel, ConfigDict
 
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
@@ -61,6 +61,9 @@ class Approval(BaseModel):
         found: the names that the directory held before its first study, which are not the node's.
         accepted: the keys of the losses of protection that its screen has named.
     """
+
+    # a key whose name is garbled must not fall back to its default, which protects less
+    model_config = ConfigDict(extra="forbid")
 
     format: Literal[1] = 1
     digest: str

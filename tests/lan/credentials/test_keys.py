@@ -107,6 +107,23 @@ def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
     assert "chmod 600" in caplog.text
 
 
+@needs_posix
+@pytest.mark.parametrize(
+    ("folder", "mode", "is_warned"),
+    [("credentials", 0o440, False), ("credentials", 0o444, True), ("other", 0o440, True)],
+)
+def test_the_acl_of_a_systemd_credential_is_not_taken_for_a_group(
+    tmp_path, monkeypatch, caplog, folder, mode, is_warned
+):
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path / "credentials"))
+    file = tmp_path / folder / "swarm.key"
+    file.parent.mkdir()
+    file.write_text(SwarmKey.new().text)
+    file.chmod(mode)
+    SwarmKey.load(file)
+    assert ("others on this device can read" in caplog.text) == is_warned
+
+
 @pytest.mark.parametrize(
     ("data", "error"),
     [

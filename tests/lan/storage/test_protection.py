@@ -191,7 +191,12 @@ def test_a_joined_loop_is_refused_without_its_key(folder):
 
 
 @pytest.mark.parametrize(
-    ("content", "message"), [("{", "is damaged"), ('{"format": 3}', "upgrade p2pfl")]
+    ("content", "message"),
+    [
+        ("{", "is damaged"),
+        ('{"format": 1, "access": "open", "privacz": {"epsilon": 1}}', "is damaged"),
+        ('{"format": 3}', "upgrade p2pfl"),
+    ],
 )
 def test_a_protection_that_cannot_be_read_stops_the_start(tmp_path, content, message):
     (tmp_path / PROTECTION).write_text(content)

@@ -118,6 +118,15 @@ def test_no_other_model_takes_the_place_of_a_damaged_result_unless_it_is_asked_f
     assert "prediction" in output(*predict, "--model", "mean")
 
 
+@pytest.mark.parametrize("key", ["choices", "share_stats"])
+def test_an_approval_with_a_garbled_key_is_not_taken_to_allow_more(finished, key):
+    state = renewed(finished)
+    (file,) = state.rglob("approval.json")
+    file.write_text(file.read_text().replace(f'"{key}"', '"garbled"'))
+    with pytest.raises(P2pflError, match=r"approval\.json is damaged"):
+        restart(state)
+
+
 def test_deleting_damaged_options_as_advised_keeps_the_history_of_the_rows(finished):
     state = renewed(finished)
     (state / "task.json").unlink()

@@ -32,7 +32,8 @@ class RowMemory:
     """The history of a site's rows, and the summary of them that it published last.
 
     Attributes:
-        summarized: the hashes, with the labels, of the rows that the summary covers.
+        summarized: the hashes, with the labels, of the rows that the summary covers; none if they
+            were lost with a damaged file.
     """
 
     history: RowHistory = field(default_factory=RowHistory)
@@ -43,9 +44,16 @@ class RowMemory:
         """Whether the earlier summary stays, since this one of these rows would give a few away."""
         if self.summary is None:
             return False
-        differing = len(np.setxor1d(hashes, self.summarized, assume_unique=True))
+        if not self.summarized.size and summary.pack() == self.summary.pack():
+            return False  # it gives nothing away, and makes the rows known again
         outline = summary.withheld().model_copy(update={"rows": self.summary.rows})
-        return 0 < differing < CELL_ROWS and outline == self.summary.withheld()
+        return 0 < self.changed_rows(hashes) < CELL_ROWS and outline == self.summary.withheld()
+
+    def changed_rows(self, hashes: Hashes) -> int:
+        """In how many rows these differ from the summary's, as far as that is sure."""
+        if self.summary is not None and not self.summarized.size:
+            return max(abs(len(hashes) - self.summary.rows), 1)
+        return len(np.setxor1d(hashes, self.summarized, assume_unique=True))
 
 
 def save_memory(state_dir: Path, memory: RowMemory) -> None:

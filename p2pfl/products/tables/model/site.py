@@ -204,6 +204,12 @@ class Site:
         self._summarized = holdout.with_labels(table, hashes)
         if memory.summary is not None and memory.stands_for(self.summary, self._summarized):
             self.summary, self._summarized = memory.summary, memory.summarized
+            if not memory.summarized.size:
+                log.warning(
+                    "the rows of the published statistics are not known, so those stay until the "
+                    "number of rows differs by %d; new ones could give a few rows away",
+                    CELL_ROWS,
+                )
         if pinned is None and not is_folder(source):
             # they were perhaps taken for lack of others, and must stay when a column is added
             embedded = (f"{one.name}={one.kind}" for one in self.summary.columns if one.backbone)
@@ -356,7 +362,8 @@ class Site:
     def _take(self, table: Table, hashes: holdout.Hashes) -> None:
         """Go on with a table that was read again."""
         labelled = holdout.with_labels(table, hashes)
-        if len(np.setxor1d(labelled, self._summarized, assume_unique=True)) >= CELL_ROWS:
+        published = RowMemory(self.history, self.summary, self._summarized)
+        if published.changed_rows(labelled) >= CELL_ROWS:
             self.summary = self._summarize(table)
             self._summarized = labelled
         before = self.history

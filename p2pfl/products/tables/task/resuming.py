@@ -18,12 +18,13 @@ from pydantic import ValidationError
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.config.device import MEDIA_KEYS
-from p2pfl.errors import StateError
+from p2pfl.errors import StateError, WireError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
-from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.lan.storage.documents_file import load_documents
+from p2pfl.lan.storage.identity import is_in_use, node_of
 from p2pfl.ports import StoredModel, unpack_json
-from p2pfl.product_loader import is_folder
+from p2pfl.product_loader import SUMMARY, is_folder
 from p2pfl.products.media import at_commit_of
 from p2pfl.products.tables.cells.editions import OF_0_3
 from p2pfl.products.tables.columns.table import name_key
@@ -187,10 +188,23 @@ def earlier_memory(state_dir: Path) -> RowMemory | None:
         StateError: a later release wrote it.
     """
     saved = _last_recipe(state_dir)
-    memory = load_memory(state_dir) if os.path.isfile(state_dir / ROWS_FILE) else None
+    has_file = os.path.isfile(state_dir / ROWS_FILE)
+    memory = load_memory(state_dir) if has_file else None
     if memory is not None or "table" not in saved:
         return memory
-    return RowMemory(RowHistory(share=saved["table"].get("holdout")))
+    history = RowHistory(share=saved["table"].get("holdout"))
+    return RowMemory(history, _published_summary(state_dir) if has_file else None)
+
+
+def _published_summary(state_dir: Path) -> Summary | None:
+    """The statistics that a node has last sent, from its copy of the swarm's documents."""
+    own = node_of(state_dir), SUMMARY
+    for document in load_documents(state_dir):
+        if (document.author, document.name) == own:
+            with suppress(WireError):
+                summary = Summary.unpack(document.data)
+                return None if summary.is_withheld else summary
+    return None
 
 
 def earlier_history(state_dir: Path) -> RowHistory | None:
@@ -225,10 +239,23 @@ def earlier_spec(found: StoredModel | None, own: Summary) -> Spec | None:
 
 
 def _last_recipe(state_dir: Path) -> dict[str, Any]:
-    with suppress(OSError):
-        if not is_in_use(state_dir):
-            return state_files.read_task(state_dir)
-    return {}
+    """The options of the last start; none if another node runs there.
+
+    Raises:
+        StateError: they are damaged.
+    """
+    with suppress(OSError):  # a backup may lack the lock file
+        if is_in_use(state_dir):
+            return {}
+    saved = state_files.read_task(state_dir)
+    table = saved.get("table", None if "source" in saved else {})
+    # an option whose name is garbled would pass for one that was never given
+    if not isinstance(table, dict) or table.keys() - TableConfig.model_fields.keys():
+        raise StateError(
+            f"{state_dir / state_files.TASK} has options that this p2pfl does not know; put back a "
+            "copy, or delete it and give the node all its earlier options again"
+        )
+    return saved
 
 
 def _absolute(path: str) -> str:

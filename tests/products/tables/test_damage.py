@@ -1,0 +1,42 @@
+"""A damaged file of a table's state directory never makes its node send more."""
+
+import pytest
+
+from p2pfl.errors import StateError
+from p2pfl.lan.storage.identity import LOCK
+from p2pfl.products.tables.spec.published import SUMMARY
+from p2pfl.products.tables.spec.summary import Summary
+from tests.products.tables.made_up import patients, write
+from tests.products.tables.test_nodes import STATE, train
+
+pytestmark = pytest.mark.slow
+
+
+def published(node):
+    return Summary.unpack(node.documents.store.named(SUMMARY)[node.id].data)
+
+
+def test_earlier_options_hold_without_the_lock_file_and_garbled_ones_stop_the_start(tmp_path):
+    table = write(tmp_path / "a.csv", patients(100))
+    train(table, table={"share_stats": False}, **STATE)
+    (tmp_path / "a" / LOCK).unlink()
+    assert published(train(table, label="state")).is_withheld
+    file = tmp_path / "a" / "task.json"
+    intact = file.read_text()
+    for key in ('"ignore"', '"table"'):
+        file.write_text(intact.replace(key, '"garbled"'))
+        with pytest.raises(StateError, match="has options that this p2pfl does not know"):
+            train(table, label="state")
+
+
+def test_statistics_do_not_follow_one_new_row_after_the_rows_are_forgotten(tmp_path, caplog):
+    rows = patients(112)
+    table = write(tmp_path / "a.csv", rows[:100])
+    first = published(train(table, **STATE))
+    (tmp_path / "a" / "rows.npz").write_bytes(b"PK")
+    write(table, rows[:101])
+    for _ in range(2):  # the first start writes the file anew
+        assert published(train(table, **STATE)).pack() == first.pack()
+    assert "the rows of the published statistics are not known" in caplog.text
+    write(table, rows)
+    assert published(train(table, **STATE)).rows == 112
