@@ -29,6 +29,7 @@ from p2pfl.node.config_checks import with_draws
 from p2pfl.scenario.own_code import registered, validated, with_names_of
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.labels import vertex_indices
+from p2pfl.scenario.spec.matching import Match, match_vertices
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.setting import names_table
 from p2pfl.support.files import read_bounded
@@ -149,11 +150,7 @@ def topology_rule(scenario: Scenario, text: str | None = None) -> Rule:
     if not rule.links:
         return rule
     listed, names = vertex_indices(rule.links, scenario.nodes), scenario.names
-    if text != scenario.topology:  # a later graph may draw the same devices in another order
-        drawn, known = load_labels(text), scenario.labels.indices
-        same = {vertex: known.get(drawn.get(vertex, vertex)) for vertex in listed}
-        if set(same.values()) == set(range(scenario.nodes)):
-            listed = same
+    listed |= later_graph(scenario, text).nodes
     ours = {vertex: names[at] for vertex, at in listed.items() if at is not None}
     others = [vertex for vertex in listed if vertex not in ours]
     missing = sorted(set(scenario.names).difference(ours.values()))
@@ -166,6 +163,18 @@ def topology_rule(scenario: Scenario, text: str | None = None) -> Rule:
             f"{scenario.names[-1]}: it {what}{count}"
         )
     return edges([(ours[a], ours[b]) for a, b in rule.links])
+
+
+def later_graph(scenario: Scenario, text: str) -> Match[str]:
+    """Match the vertices of one of `Scenario.topologies` by name; raises as `topology_rule`."""
+    # the first graph gives the names, and a later one may draw the devices in another order
+    if text == scenario.topology:
+        return Match({})
+    links = with_names_of(scenario.task.name, lambda: load_rule(text)).links
+    in_order = vertex_indices(links, scenario.nodes)
+    if len(in_order) != scenario.nodes:
+        return Match({})
+    return match_vertices(in_order, load_labels(text), scenario.labels.indices)
 
 
 def topology_rules(scenario: Scenario) -> list[Rule]:

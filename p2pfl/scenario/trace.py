@@ -56,6 +56,13 @@ class Mark:
     sides: tuple[frozenset[int], ...] = ()
 
 
+class NodeData(NamedTuple):
+    """The owners, values of `split_by` or tables that a node got, and their rows if known."""
+
+    parts: tuple[str, ...]
+    rows: int | None
+
+
 class Reported(NamedTuple):
     """When a program last reported a figure: the time of the run, and its steps until then."""
 
@@ -152,6 +159,7 @@ class Trace:
         notes: deviations from the scenario.
         folder: has the logs and state directories of real nodes.
         node_labels: the topology's names of the nodes. Mappings by name also take these.
+        node_data: by node, which data it got, where their parts have names.
     """
 
     scenario: Scenario
@@ -208,9 +216,11 @@ class Trace:
     planned_links: tuple[tuple[int, int], ...] = ()
     folder: Path | None = None
     node_labels: Labels = field(default_factory=Labels)
+    node_data: Mapping[str, NodeData] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        for values in (self.models, self.results, self.ended_s, self.members, self.scores_alone):
+        by_name = self.models, self.results, self.ended_s, self.members, self.scores_alone
+        for values in (*by_name, self.node_data):
             if isinstance(values, ByName):
                 values.labelled(self.node_labels.indices)
 

@@ -28,11 +28,15 @@ from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
 from p2pfl.lan.topology_files import is_topology_file, load_rule
 from p2pfl.lan.transport.http import HttpTransport
-from p2pfl.learning.task import BUILT_IN
+from p2pfl.learning.partition import OWNERS, Partition
+from p2pfl.learning.task import BUILT_IN, find_task
+from p2pfl.learning.task.loading import owners_of
+from p2pfl.learning.task.task_loader import InMemory
 from p2pfl.product_loader import may_be_table
+from p2pfl.scenario.engine.dealing import Dealer
 from p2pfl.scenario.spec.graphs import topology_text
 from p2pfl.scenario.spec.labels import read_labels, vertex_indices
-from p2pfl.scenario.spec.selectors import ByName
+from p2pfl.scenario.spec.selectors import ByName, NameIndex
 
 log = logging.getLogger(__package__)
 
@@ -62,7 +66,7 @@ class LiveSwarm:
         labels: Mapping[str, int] | None = None,
     ) -> None:
         self.folder = folder
-        self._labels = labels or {}
+        self._labels = NameIndex.of(labels)
         self._paused: dict[str, ExitStack] = {}
         self._tasks = tasks
         self._beside = beside
@@ -229,7 +233,8 @@ class LiveSwarm:
         return [name for name, run in self._runs.items() if not run.done()]
 
     def _name(self, name: str) -> str:
-        return f"n{self._labels[name] + 1}" if name in self._labels else name
+        index = None if name in self._nodes else self._labels.find_name(name)
+        return name if index is None else f"n{index + 1}"
 
     def _checked(self, *names: str) -> tuple[str, ...]:
         found = tuple(map(self._name, names))
@@ -324,6 +329,23 @@ def _drawn(topology: Any, nodes: int, beside: Path) -> tuple[str, Mapping[str, i
     return edges([(ours[a], ours[b]) for a, b in links]).text, labels.indices
 
 
+def _shards(
+    nodes: int, options: Mapping[str, Any], labels: Mapping[str, int], beside: Path
+) -> list[str]:
+    """The shard of each node; with the partition `owners`, that of the owner with its name."""
+    dealer = Dealer(NameIndex.of(labels), nodes)
+    owners = None
+    if nodes and options.get("partition") == OWNERS and "shard" not in options:
+        source = _located(options["task"], beside)
+        name = os.fspath(source) if isinstance(source, str | os.PathLike) else InMemory.of(source)
+        task = find_task(name, allow_code=True, seed=options.get("data_seed", 0))
+        owners = owners_of(task, Partition(OWNERS))
+    indices = dealer.shards(owners)
+    for note in dealer.notes:
+        log.warning("live_swarm: %s", note)
+    return [f"{index + 1}/{nodes}" for index in indices]
+
+
 def _is_scored(node: RunningNode) -> bool:
     return node.node.learner.evaluation_steps is not None
 
@@ -352,12 +374,12 @@ async def running_swarm(
     if options.get("topology") is not None:
         topology, labels = _drawn(options["topology"], nodes, beside)
         options = {**options, "topology": topology}
+    shards = [None] * nodes if is_table else _shards(nodes, options, labels, beside)
     try:
         async with asyncio.TaskGroup() as tasks:
             swarm = LiveSwarm(tasks, options, folder, beside, labels)
             try:
-                for number in range(1, nodes + 1):
-                    shard = None if is_table else f"{number}/{nodes}"
+                for number, shard in enumerate(shards, 1):
                     await swarm.start(f"n{number}", shard=options.get("shard", shard))
                 yield swarm
             finally:

@@ -11,9 +11,10 @@ import numpy as np
 
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.node.config_checks import idle_warnings, overruled
-from p2pfl.scenario.engine.traces import read_changes
-from p2pfl.scenario.load import common_config, dump, topology_rule, topology_rules
+from p2pfl.scenario.engine.traces import note_on_step_times, read_changes
+from p2pfl.scenario.load import common_config, dump, later_graph, topology_rule, topology_rules
 from p2pfl.scenario.spec import CLINICS, MODELLED, Faults, Scenario
+from p2pfl.scenario.spec.selectors import is_reserved
 from p2pfl.scenario.trace import Trace
 
 _EXCHANGED_MIN = 0.8
@@ -33,7 +34,7 @@ def caveats(scenario: Scenario) -> list[str]:
         if key in values.get(table, ())
     ]
     notes += overruled(common_config(scenario))
-    notes += scenario.labels.notes
+    notes += _of_names(scenario)
     return [*notes, *_of_events(scenario), *_of_topology(scenario), *_of_churn_trace(scenario)]
 
 
@@ -140,6 +141,21 @@ def _idle_node_keys(trace: Trace) -> Iterator[tuple[str, str]]:
             yield of_seals, "in the simulator without seal = true"
 
 
+def _of_names(scenario: Scenario) -> Iterator[str]:
+    labels = scenario.labels
+    yield from labels.notes
+    for event in scenario.faults.events:
+        text = event.new_topology
+        if text is not None and (note := later_graph(scenario, text).note):
+            yield f"the topology at {event.at:g} s: {note}"
+    speeds = scenario.compute.trace
+    if speeds is not None and (note := note_on_step_times(speeds, scenario.nodes, labels.indices)):
+        yield f"compute.trace: {note}"
+    has_own_names = any(is_reserved(text) and text != "all" for text in scenario.selected_names)
+    if has_own_names and "n0" in labels.indices.counted:
+        yield "the topology counts from n0, and other keys from n1: its n0 is their n1"
+
+
 def _of_events(scenario: Scenario) -> Iterator[str]:
     if any(event.lost_state and event.start is None for event in scenario.churn.events):
         yield "churn.events: lost_state does nothing without start"
@@ -173,6 +189,8 @@ def _of_churn_trace(scenario: Scenario) -> Iterator[str]:
     if scenario.churn.trace is None:
         return
     changes = read_changes(scenario.churn.trace, scenario.nodes, scenario.labels.indices)
+    if changes.note:
+        yield f"churn.trace: {changes.note}"
     if changes.origin:
         yield f"churn.trace has Unix times: the run begins at its first, {changes.origin:.0f}"
     if unnamed := scenario.nodes - len(np.unique(changes.node)):

@@ -10,6 +10,7 @@ from p2pfl import product_loader
 from p2pfl.config import TableConfig
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.ports import Evaluation, Learner
+from p2pfl.scenario.engine.dealing import Dealer
 from p2pfl.scenario.spec import Scenario
 
 if TYPE_CHECKING:
@@ -27,6 +28,10 @@ class TableFiles(Protocol):
     def config(self) -> TableConfig:
         """The options with which the nodes read them."""
 
+    @property
+    def dealer(self) -> Dealer:
+        """What has matched them to the nodes."""
+
     def with_spec(self, path: Path) -> TableFiles:
         """Write their common spec to `path`, and return the tables with that spec pinned."""
 
@@ -35,6 +40,7 @@ class SimulatedTables(Protocol):
     """Creates the simulator's learners, and scores their models."""
 
     layout: Layout
+    dealer: Dealer
 
     def create(self, index: int, seed: int, mechanism: Mechanism | None) -> Learner:
         """Return the learner of one node."""

@@ -20,12 +20,13 @@ from p2pfl.config import NonNegative, Positive
 from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.spec import Table
+from p2pfl.scenario.spec.matching import Match, match_numbers
+from p2pfl.scenario.spec.selectors import NameIndex, is_reserved, name_hint
 from p2pfl.support.files import FILE_BYTES, open_bounded
 from p2pfl.support.readers.columns import RawColumn
 from p2pfl.support.readers.delimited import read_csv
 from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.support.readers.numbers import decide_mark, parse_number, parse_numbers, proven_marks
-from p2pfl.support.text import nfc
 
 log = logging.getLogger(__name__)
 
@@ -44,12 +45,14 @@ class Changes(NamedTuple):
     """A churn trace, sorted by node and then by time; all arrays are (changes,).
 
     `origin` is the Unix time from which `at` counts, or 0 if the file counts from the run's start.
+    `note` says how numbers were read that could mean two nodes.
     """
 
     node: NDArray[np.intp]
     at: Floats
     is_up: NDArray[np.bool_]
     origin: float
+    note: str = ""
 
 
 class _Line(Table):
@@ -82,9 +85,11 @@ def read_changes(path: str, nodes: int, labels: Mapping[str, int] | None = None)
         raise ConfigError(f"{path}: 'at' begins at {origin:.0f}, which is no time in seconds")
     at = at - origin
     up = trace.states("up")
-    lines, indices = trace.nodes(nodes, labels or {})
+    index = NameIndex.of(labels)
+    lines, indices = trace.nodes(nodes, index)
     order = np.lexsort((at[lines], indices))
-    return Changes(indices[order], at[lines][order], up[lines][order] == 1, origin)
+    note = trace.numbered(nodes, index).note
+    return Changes(indices[order], at[lines][order], up[lines][order] == 1, origin, note)
 
 
 def read_step_times(
@@ -102,13 +107,19 @@ def read_step_times(
     seconds = trace.numbers("step_s", lambda values: values > 0)
     named = [bool(cell.strip()) for cell in trace.columns.get("node", ())]
     if not any(named):
-        trace.warn_of_unused_names()
+        trace.warn_of_unused_names(NameIndex.of(labels))
         return None, seconds
     if not all(named):
         where = trace.where(named.index(False))
         raise ConfigError(f"{where}: some lines name a node and some do not")
-    lines, indices = trace.nodes(nodes, labels or {})
+    lines, indices = trace.nodes(nodes, NameIndex.of(labels))
     return indices, seconds[lines]
+
+
+def note_on_step_times(path: str, nodes: int, labels: NameIndex) -> str:
+    """As `Changes.note`, of a compute trace; raises as `read_step_times`."""
+    trace = _Trace(path, _Device)
+    return trace.numbered(nodes, labels).note if "node" in trace.columns else ""
 
 
 class _Trace:
@@ -152,16 +163,27 @@ class _Trace:
         self._check(name, (values == 0) | (values == 1))
         return values
 
-    def nodes(
-        self, count: int, labels: Mapping[str, int]
-    ) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
+    def numbered(self, count: int, labels: NameIndex) -> Match[str]:
+        """Match the cells that look like a node's number to the topology's names."""
+        numbers = {}
+        for cell in map(str.strip, self.columns["node"].distinct()[0]):
+            # n3 is the third node, unless the topology has its own n0, n1, ...
+            is_ours = is_reserved(cell) and "n0" not in labels.counted
+            if _NODES.fullmatch(cell.casefold()) and not is_ours:
+                span = _numbered_span(cell, count)
+                numbers[cell] = None if span is None else span[0]
+        return match_numbers(numbers, labels)
+
+    def nodes(self, count: int, labels: NameIndex) -> tuple[NDArray[np.intp], NDArray[np.intp]]:
         """Return a row and a node's index for each node of each row."""
         column = self.columns["node"]
         cells, codes = column.distinct()
         spans = []
+        drawn = self.numbered(count, labels).nodes
         for cell in cells:
             try:
-                spans.append(_span(cell, count, labels))
+                index = drawn.get(cell.strip())
+                spans.append(_span(cell, count, labels) if index is None else (index, 1))
             except ConfigError as error:
                 raise ConfigError(f"{self.where(column.index(cell))}: {error}") from None
         firsts, sizes = np.array(spans, np.intp)[codes].T
@@ -174,9 +196,12 @@ class _Trace:
         within = np.arange(len(rows)) - (np.cumsum(sizes) - sizes)[rows]
         return rows, firsts[rows] + within
 
-    def warn_of_unused_names(self) -> None:
+    def warn_of_unused_names(self, labels: NameIndex) -> None:
+        def is_name(cell: str) -> bool:
+            return bool(re.fullmatch(r"[nN]\d+", cell)) or labels.find_name(cell) is not None
+
         for name, column in zip(self._grid.header, self._grid.columns, strict=True):
-            if all(re.fullmatch(r"[nN]\d+", cell.strip()) for cell in column):
+            if name_key(name) != "step_s" and all(is_name(cell.strip()) for cell in column):
                 log.warning(
                     "%s: column %s is ignored; call it 'node' to give these nodes their times",
                     self._path,
@@ -218,21 +243,27 @@ def _read_grid(path: str, names: tuple[str, ...]) -> Grid:
     return grid
 
 
-def _span(cell: str, nodes: int, labels: Mapping[str, int]) -> tuple[int, int]:
+def _span(cell: str, nodes: int, labels: NameIndex) -> tuple[int, int]:
     """Return the first index and the number of the nodes that `n3`, `3`, `n1-n3` or `all` name."""
     text = cell.strip().casefold()
     if not text:
         raise ConfigError("'node' is missing")
-    if text == "all":
+    index = labels.find_name(cell.strip())
+    if text == "all" and cell.strip() not in labels:
         return 0, nodes
-    found = _NODES.fullmatch(text) if len(text) < 40 else None
-    if found is not None:
-        first = int(found[1])
-        last = int(found[2] or first)
-        if 1 <= first <= last <= nodes:
-            return first - 1, last - first + 1
-    if (label := nfc(cell.strip())) in labels:
-        return labels[label], 1
-    if found is not None:
-        raise ConfigError(f"node '{text}' is not within n1 .. n{nodes}")
-    raise ConfigError(f"node {quoted(cell)} names no node, expected a name (n3) or a range (n3-n7)")
+    if (span := _numbered_span(text, nodes)) is not None:
+        return span
+    if index is not None:
+        return index, 1
+    if _NODES.fullmatch(text):
+        raise ConfigError(f"node {quoted(text)} is not within n1 .. n{nodes}")
+    raise ConfigError(f"node {quoted(cell)} names no node, {name_hint(cell.strip(), labels)}")
+
+
+def _numbered_span(text: str, nodes: int) -> tuple[int, int] | None:
+    found = _NODES.fullmatch(text.casefold()) if len(text) < 40 else None
+    if found is None:
+        return None
+    first = int(found[1])
+    last = int(found[2] or first)
+    return (first - 1, last - first + 1) if 1 <= first <= last <= nodes else None

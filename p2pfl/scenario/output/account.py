@@ -162,7 +162,7 @@ def _fate(trace: Trace, mark: Mark) -> str:
             fate = "went on to the end"
         else:
             fate = "went on" if (later == Presence.UP).any() else "did not come back"
-        by_fate.setdefault(fate, []).append(name)
+        by_fate.setdefault(fate, []).append(trace.node_labels.title(name))
     if not by_fate:
         return "it was over" if (mark.until or math.inf) <= trace.seconds else "it lasted"
     return "; ".join(f"{list_text(names)} {fate}" for fate, names in by_fate.items())

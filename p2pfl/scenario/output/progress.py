@@ -27,6 +27,7 @@ from p2pfl.scenario.evidence import doubts, failures
 from p2pfl.scenario.output.gains import gains
 from p2pfl.scenario.output.wording import (
     bound_text,
+    data_texts,
     figure_text,
     number,
     other_figures,
@@ -340,6 +341,7 @@ def _details(trace: Trace) -> Iterator[tuple[str, str]]:
     yield "ran", run_size_text(trace)
     if trace.event_hash is not None:
         yield "event hash", f"{trace.event_hash[:16]} of {trace.events or 0:,} events"
+    yield from (("data of", text) for text in data_texts(trace))
     warned = doubts(trace)[:_DOUBTS]
     notes = [note for note in trace.notes if note not in warned]
     yield from (("note", note) for note in notes[:_NOTES])

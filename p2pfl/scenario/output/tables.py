@@ -168,6 +168,10 @@ def _by_node(trace: Trace) -> dict[str, Any]:
     }
     found = {
         "labels": dict(trace.node_labels.shown),
+        "data": {
+            name: {"parts": list(one.parts), "rows": one.rows}
+            for name, one in trace.node_data.items()
+        },
         "ended_s": dict(trace.ended_s),
         "scores": scores,
         "limited_by": (limit := bottleneck(trace)) and limit.name,

@@ -15,7 +15,8 @@ from p2pfl.scenario.checks import baseline_series, figures
 from p2pfl.scenario.spec import MODELLED, Bound, Scenario
 from p2pfl.scenario.spec.measures import BASELINES, METRIC, Measure
 from p2pfl.scenario.trace import Floats, Trace
-from p2pfl.support.units import count_text, size_text
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text, list_text, size_text
 
 _TITLES = {
     "up": "nodes up",
@@ -32,6 +33,7 @@ _TITLES = {
     "consensus_distance": "mean consensus distance",
     "optimum_distance": "distance from the optimum",
     "stall_s": "longest stall",
+    "offline_share": "share of the time away",
     "end_s": "time to the end",
     "line_busy": "share of the line in use",
     "bytes_per_node_per_s": "sent per node",
@@ -40,6 +42,7 @@ _TITLES = {
     "deaths": "unexpected exits",
 }
 _AT_ONCE_S = 0.1
+_DATA_SHOWN = 32
 UNKNOWN = "not measured"
 
 
@@ -123,6 +126,18 @@ def other_figures(trace: Trace) -> dict[str, str]:
     }
     done = actions_text(trace)
     return {**found, "done to nodes": done} if done else found
+
+
+def data_texts(trace: Trace) -> list[str]:
+    """Say which data each node got, as in `Rome (n1): Rome, 120 rows`, if the nodes have labels."""
+    labels = trace.node_labels
+    texts = []
+    for name, data in trace.node_data.items() if labels.shown else ():
+        rows = "" if data.rows is None else f", {count_text(data.rows, 'row')}"
+        texts.append(f"{labels.title(name)}: {printable(list_text(data.parts))}{rows}")
+    if len(texts) > _DATA_SHOWN:
+        return [*texts[:_DATA_SHOWN], f"{len(texts) - _DATA_SHOWN:,} more nodes: see summary.json"]
+    return texts
 
 
 def percent(share: float) -> str:

@@ -12,7 +12,9 @@ import numpy as np
 
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import labels
+from p2pfl.learning.partition import OWNERS, Labels
 from p2pfl.learning.task import BUILT_IN, find_task, read_data
+from p2pfl.learning.task.loading import owners_of
 from p2pfl.learning.user_code import unreceived
 from p2pfl.node.config_checks import unused_by
 from p2pfl.node.training.between_cycles import OWN_EVERY
@@ -94,6 +96,14 @@ def as_simulated(scenario: Scenario) -> tuple[Scenario, list[str]]:
             notes.append(NO_CLASSES)
             spec = spec.model_copy(update={"partition": str(partition)})
     return scenario.model_copy(update={"task": spec}), notes
+
+
+def task_owners(scenario: Scenario) -> Labels | None:
+    """The owner of each sample, if the task is split by them; the task file is run for that."""
+    spec = scenario.task
+    if scenario.program is not None or spec.has_tables or spec.split().rule != OWNERS:
+        return None
+    return owners_of(find_task(spec.name, allow_code=True, seed=scenario.seed), spec.split())
 
 
 def has_epochs(scenario: Scenario, notes: list[str]) -> bool:

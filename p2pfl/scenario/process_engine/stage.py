@@ -37,6 +37,7 @@ from p2pfl.lan.storage.kept_models import choose_model
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
+from p2pfl.scenario.engine.dealing import Dealer
 from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.members import Status, are_stuck, have_unlike_models
 from p2pfl.scenario.engine.node_warnings import NodeWarnings
@@ -53,6 +54,7 @@ from p2pfl.scenario.process_engine.config import (
     check_supported,
     needs_network,
     node_config,
+    task_owners,
 )
 from p2pfl.scenario.process_engine.faulty_transport import HOST, FaultyNetwork, free_ports
 from p2pfl.scenario.process_engine.guard import Guard
@@ -144,7 +146,8 @@ async def run_processes(
         models=final_models((node.state_dir for node in stage.nodes), sealed=stage.may_end),
         latest_accuracy=known_mean(np.array(own, np.float64)),
         epsilon=max(node.status.get("epsilon_spent") or 0 for node in stage.nodes) or None,
-        notes=(*notes, *stage.notes, *run.notes, *stage.device_notes(events)),
+        node_data=stage.dealer.node_data,
+        notes=(*stage.dealer.notes, *notes, *stage.notes, *run.notes, *stage.device_notes(events)),
     )
 
 
@@ -192,6 +195,7 @@ class ProcessStage(Stage):
         deaths: exit reports of nodes that exited unexpectedly, by name.
         notes: deviations from the scenario.
         shared_bytes: as in `Trace`, once it has ended.
+        dealer: has matched the data to the nodes.
     """
 
     refresh_s = SAMPLE_S
@@ -227,8 +231,11 @@ class ProcessStage(Stage):
             for key in ("up_bytes_per_s", "down_bytes_per_s"):
                 self._network.lines[key] = getattr(scenario.network, key) or np.nan
         self._tables = None
+        self.dealer = Dealer.of(scenario)
+        self._shards = self.dealer.shards(task_owners(scenario))
         if scenario.task.has_tables:
             self._tables = products.node_tables(scenario, folder).with_spec(folder / "spec.toml")
+            self.dealer = self._tables.dealer
             self.notes.append("each node is scored on its own held-out rows")
         self.nodes = [
             self._create_node(index, port, folder, guard, program)
@@ -259,6 +266,7 @@ class ProcessStage(Stage):
         name = self._scenario.names[index]
         values = node_config(self._scenario, index, float(self._step_s[index]))
         values |= {"swarm": self._name, "port": port, "state_dir": str(folder / name)}
+        values["shard"] = f"{self._shards[index] + 1}/{self._scenario.nodes}"
         if "privacy" in values:  # an experiment on this device spends no real budget
             values["privacy"] |= {"directory": str(folder / f"{name}.privacy"), "test": "public"}
             values["privacy"]["data"] = name

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from p2pfl.core.topology import EDGES
 from p2pfl.errors import ConfigError
 from p2pfl.lan.topology_files import is_topology_file, load_labels, load_rule
-from p2pfl.scenario.spec.selectors import is_reserved, names, unpadded
+from p2pfl.scenario.spec.selectors import NameIndex, is_reserved, names, unpadded
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
 
@@ -28,7 +28,7 @@ class Labels:
     """
 
     shown: Mapping[str, str] = field(default_factory=dict)
-    indices: Mapping[str, int] = field(default_factory=dict)
+    indices: NameIndex = field(default_factory=NameIndex)
     notes: tuple[str, ...] = ()
 
     def title(self, name: str) -> str:
@@ -56,17 +56,20 @@ def _vertex_order(vertex: str) -> list[tuple[int, str]]:
 
 
 def read_labels(topologies: Iterable[str], nodes: int) -> Labels:
-    """Return the labels of the first topology that has any.
+    """Return the labels of the first topology that has any, or else of the first graph.
 
     Raises:
         ConfigError: a file cannot be read, or a graph has another number of nodes.
     """
+    first = Labels()
     for text in topologies:
         if text.startswith(EDGES) or is_topology_file(text):
             labels = _labels_of(text, nodes)
             if labels.indices or labels.notes:
                 return labels
-    return Labels()
+            if not first.indices.counted:
+                first = labels
+    return first
 
 
 def _labels_of(topology: str, nodes: int) -> Labels:
@@ -93,4 +96,9 @@ def _labels_of(topology: str, nodes: int) -> Labels:
         "give each device a name of its own that is not of the form n3"
     )
     shown = {ours[at]: printable(name) for name, at in indices.items()}
-    return Labels(shown, indices, (note,) if unused else ())
+    # beside labels that are numbers too, the numbers of vertices would mean other nodes
+    has_numbers = any(label.isdecimal() for label in indices)
+    is_from_n0 = not indices and "n0" in map(unpadded, vertices)
+    counted = {unpadded(vertex): at for vertex, at in vertices.items()}
+    index = NameIndex(indices, counted if is_from_n0 or (is_counted and not has_numbers) else {})
+    return Labels(shown, index, (note,) if unused else ())

@@ -266,6 +266,11 @@ class Scenario(Table):
         return found
 
     @property
+    def selected_names(self) -> list[str]:
+        """The names and ranges in all its selectors."""
+        return [text for who in self._selectors() if isinstance(who, tuple) for text in who]
+
+    @property
     def topologies(self) -> tuple[str, ...]:
         """The first topology, and those to which events change it."""
         later = (event.new_topology for event in self.faults.events)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Mapping, Sequence
+from functools import cached_property
 from typing import Annotated, Any, TypeAlias, TypeVar
 
 from pydantic import (
@@ -12,6 +13,7 @@ from pydantic import (
 )
 
 from p2pfl.errors import ConfigError
+from p2pfl.support.readers.grid import name_key
 from p2pfl.support.text import nfc
 from p2pfl.support.units import list_text
 
@@ -55,6 +57,57 @@ def is_reserved(text: str) -> bool:
     return text == "all" or _NAMES.fullmatch(text) is not None
 
 
+def spelling_key(name: str) -> str:
+    """The form in which names are compared: "New York" is "new_york", and "07.0" is "7"."""
+    number = re.fullmatch(r"\s*0*([0-9]+)(?:\.0*)?\s*", name)
+    # a vertex loses its commas, since they separate links
+    return number[1] if number else name_key(name.replace(",", " "))
+
+
+class NameIndex(dict[str, int]):
+    """The index of a node by each name that the topology gives it; every name is looked up here.
+
+    Attributes:
+        counted: the same for vertices that merely count, from 0, 1 or n0.
+    """
+
+    def __init__(
+        self, given: Mapping[str, int] | None = None, counted: Mapping[str, int] | None = None
+    ) -> None:
+        super().__init__(given or {})
+        self.counted = counted or {}
+
+    @classmethod
+    def of(cls, labels: Mapping[str, int] | None) -> NameIndex:
+        """Return an index as it is, and make one of a plain mapping."""
+        return labels if isinstance(labels, NameIndex) else cls(labels)
+
+    def find(self, name: str) -> int | None:
+        """The node that a name or a vertex's number means; None for n3, which needs no topology."""
+        if is_reserved(name):
+            return None
+        found = self.find_name(name)
+        return self.find_count(name) if found is None else found
+
+    def find_name(self, name: str) -> int | None:
+        """The node of this name, or else the only one with another spelling of it."""
+        if is_reserved(name):
+            return None
+        return self.get(nfc(name), self._by_key.get(spelling_key(name)))
+
+    def find_count(self, name: str) -> int | None:
+        """The node of the vertex with this number."""
+        return self.counted.get(unpadded(spelling_key(name)))
+
+    @cached_property
+    def _by_key(self) -> dict[str, int | None]:
+        found: dict[str, int | None] = {}
+        for name, index in self.items():
+            key = spelling_key(name)
+            found[key] = index if found.get(key, index) == index else None
+        return found
+
+
 def resolve_names(
     who: Sequence[str], nodes: int, labels: Mapping[str, int] | None = None
 ) -> list[int]:
@@ -67,7 +120,7 @@ def resolve_names(
     for text in who:
         match = _NAMES.fullmatch("n1-n" + str(nodes) if text == "all" else text)
         if match is None:
-            found[_index_of_label(text, labels or {})] = None
+            found[_index_of_label(text, NameIndex.of(labels))] = None
             continue
         first, last = int(match[1]), int(match[2] or match[1])
         if not 1 <= first <= last <= nodes:
@@ -76,15 +129,18 @@ def resolve_names(
     return list(found)
 
 
-def _index_of_label(text: str, labels: Mapping[str, int]) -> int:
-    if nfc(text) in labels:
-        return labels[nfc(text)]
-    hint = "expected 'all', a name (n3) or a range (n3-n7)"
+def _index_of_label(text: str, labels: NameIndex) -> int:
+    if (index := labels.find(text)) is not None:
+        return index
+    raise ConfigError(f"'{text}' names no node, {name_hint(text, labels)}")
+
+
+def name_hint(text: str, labels: Mapping[str, int]) -> str:
+    """Say what was expected in place of a text that names no node."""
     if near := difflib.get_close_matches(text, labels, n=1):
-        hint = f"did you mean {near[0]!r}?"
-    elif labels:
-        hint += f"; the topology has {list_text([*map(repr, labels)])}"
-    raise ConfigError(f"'{text}' names no node, {hint}")
+        return f"did you mean {near[0]!r}?"
+    hint = "expected 'all', a name (n3) or a range (n3-n7)"
+    return f"{hint}; the topology has {list_text([*map(repr, labels)])}" if labels else hint
 
 
 def count_of(who: int | float, among: int) -> int:
@@ -100,15 +156,15 @@ def unpadded(name: str) -> str:
 class ByName(dict[str, T]):
     """Values by the name of their node; "n1" also finds "n01", and so does a label."""
 
-    _labels: Mapping[str, int] | None = None
+    _labels: NameIndex | None = None
 
     def labelled(self, labels: Mapping[str, int]) -> ByName[T]:
         """Return itself, and from now on also find the index of a node by these names."""
-        self._labels = labels
+        self._labels = NameIndex.of(labels)
         return self
 
     def _key(self, name: object) -> str:
-        if self._labels and (index := self._labels.get(nfc(str(name)))) is not None:
+        if self._labels is not None and (index := self._labels.find(str(name))) is not None:
             name = f"n{index + 1}"
         return next((key for key in self if unpadded(key) == unpadded(str(name))), "")
 

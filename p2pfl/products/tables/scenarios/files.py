@@ -9,7 +9,7 @@ from __future__ import annotations
 import csv
 import logging
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -28,6 +28,7 @@ from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.spec_file import read_spec, spec_text
 from p2pfl.products.tables.task import samples
+from p2pfl.scenario.engine.dealing import Dealer
 from p2pfl.scenario.spec import CLINICS, Scenario
 
 log = logging.getLogger(__name__)
@@ -42,11 +43,13 @@ class NodeTables:
     Attributes:
         files, titles: by node index; a title says which rows the node has.
         config: how to read them.
+        dealer: has matched their names to the nodes.
     """
 
     files: dict[int, Path]
     titles: dict[int, str]
     config: TableConfig
+    dealer: Dealer
 
     def spec(self) -> Spec:
         """The pinned spec, or the one on which these sites would agree.
@@ -79,12 +82,18 @@ def node_tables(scenario: Scenario, folder: Path) -> NodeTables:
     cache = task.table.embedding_cache or str(folder / "embeddings")
     config = task.table.model_copy(update={"embedding_cache": cache})
     indices = [index for index in range(scenario.nodes) if index not in scenario.without_data]
+    dealer = Dealer.of(scenario)
     if task.tables:
         paths = [Path(file).expanduser() for file in task.tables]
         titles = [path.name for path in paths]
+        _check_count(scenario, paths)
+        stems = [path.name if is_folder(path) else path.stem for path in paths]
+        indices = dealer.deal("task.tables", stems)
     elif task.name == CLINICS:
         config = config.model_copy(update={"label": config.label or samples.LABEL})
         titles = list(samples.CLINICS)
+        _check_count(scenario, titles)
+        indices = dealer.deal(CLINICS, titles)
         paths = [folder / f"{clinic}.csv" for clinic in titles]
         texts = samples.sample_files()
         for path in paths:
@@ -94,7 +103,7 @@ def node_tables(scenario: Scenario, folder: Path) -> NodeTables:
         if any(column.kind == "text" for column in table.features.values()):
             raise ConfigError("a folder of texts cannot be split; name one a node in task.tables")
         config = config.model_copy(update={"layout": table.layout})  # a part may not show it
-        titles = list(parts)
+        titles, indices = _deal(scenario, dealer, parts, table, indices)
         paths = [folder / "parts" / scenario.names[index] for index in indices]
         for rows, path in zip(parts.values(), paths, strict=True):
             _link_images(table.take(rows), Path(task.name).expanduser(), path)
@@ -109,19 +118,34 @@ def node_tables(scenario: Scenario, folder: Path) -> NodeTables:
         forms = {"decimal": cells.decimal, "encoding": None, "sheet": None}
         images = config.image_folder or str(source.absolute().parent)
         config = config.model_copy(update=forms | {"image_folder": images})
-        titles = list(parts)
+        titles, indices = _deal(scenario, dealer, parts, table, indices)
         paths = [folder / f"{scenario.names[index]}.csv" for index in indices]
         _write_parts(cells, [places[rows] for rows in parts.values()], paths)
-    if len(paths) != len(indices):
-        nodes = len(paths) + len(scenario.without_data)
-        raise ConfigError(f"the task has {len(paths)} tables, one per node; set nodes = {nodes}")
-    return NodeTables(
-        dict(zip(indices, paths, strict=True)), dict(zip(indices, titles, strict=True)), config
-    )
+    files = dict(sorted(zip(indices, paths, strict=True)))
+    return NodeTables(files, dict(zip(indices, titles, strict=True)), config, dealer)
+
+
+def _check_count(scenario: Scenario, tables: Sized) -> None:
+    nodes = len(tables) + len(scenario.without_data)
+    if nodes != scenario.nodes:
+        raise ConfigError(f"the task has {len(tables)} tables, one per node; set nodes = {nodes}")
+
+
+def _deal(
+    scenario: Scenario, dealer: Dealer, parts: Mapping[str, Rows], table: Table, trainers: list[int]
+) -> tuple[list[str], list[int]]:
+    """The title and the node of each part; those of a partition have no names to go by."""
+    split_by = scenario.task.split_by
+    if split_by is None:
+        return list(parts), trainers
+    column = table.features.get(name_key(split_by), table.label)
+    assert column is not None
+    nodes = dealer.deal("task.split_by", list(parts), [len(rows) for rows in parts.values()])
+    return [f"{column.name} {value}" for value in parts], nodes
 
 
 def _split(scenario: Scenario, config: TableConfig, count: int) -> tuple[dict[str, Rows], Table]:
-    """The rows of each part by its title, and the whole table."""
+    """The rows of each part by its name, and the whole table."""
     task = scenario.task
     source = Path(task.name).expanduser()
     pinned = read_spec(Path(task.table.spec)) if task.table.spec else None
@@ -181,7 +205,7 @@ def _by_value(column: Scalars, count: int, without_data: int) -> dict[str, Rows]
             f"task.split_by: '{column.name}' gives {len(titles)} tables, one per node; set nodes = "
             f"{len(titles) + without_data}"
         )
-    return {f"{column.name} {one}": np.flatnonzero(codes == at) for at, one in enumerate(titles)}
+    return {one: np.flatnonzero(codes == at) for at, one in enumerate(titles)}
 
 
 def _write_parts(cells: Cells, parts: Sequence[Rows], paths: Sequence[Path]) -> None:

@@ -48,6 +48,7 @@ class TableLearners:
         scenario: as given.
         steps: that each node has taken, by index.
         layout: of the model.
+        dealer: has matched the tables to the nodes.
 
     Raises:
         ConfigError: a table cannot be used.
@@ -71,6 +72,7 @@ class TableLearners:
         self._pooled_config = TableConfig(holdout=0, **media)
         self.steps = Counter[int]()
         self._titles = tables.titles
+        self.dealer = tables.dealer
         self._network = Network(self._spec)
         self.layout = self._network.layout
         self._examples = {at: site.examples(self._spec) for at, site in self._sites.items()}

@@ -47,6 +47,16 @@ def test_a_file_per_node_learns_like_pooled_rows_and_replays(scenario):
     assert (simulate(first.scenario).accuracy[-1] == first.accuracy[-1]).all()
 
 
+def test_a_named_node_gets_the_value_or_the_file_of_its_name(scenario, tmp_path):
+    by_ward = scenario(
+        f'name = "all.csv"\n{READING}', "task.split_by=ward", "topology=edges:West--east"
+    )
+    first, _ = parts(by_ward, tmp_path)
+    assert first.features["ward"].levels == ("west",)
+    by_file = scenario(f'tables = ["young.csv", "old.csv"]\n{READING}', "topology=edges:young--old")
+    assert node_tables(by_file, tmp_path).files[0].name == "old.csv"
+
+
 def test_one_file_is_split_by_the_values_of_a_column_into_bands_or_at_random(scenario, tmp_path):
     task = f'name = "all.csv"\n{READING}'
     east, west = parts(scenario(task, "task.split_by=Ward"), tmp_path)
