@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.scenario.absences import offline_share
 from p2pfl.scenario.bottleneck import line_busy
 from p2pfl.scenario.evidence import failures
 from p2pfl.scenario.spec import Bound
@@ -71,10 +72,12 @@ def figures(trace: Trace) -> dict[str, float | None]:
         "pooled_accuracy": _baseline(trace, trace.baselines.get("pooled")),
         "fedavg_accuracy": _baseline(trace, trace.baselines.get("fedavg")),
         **{f"{name}_loss": _baseline(trace, trace.baseline_losses.get(name)) for name in BASELINES},
+        **trace.baseline_figures,
         "std_accuracy": known_mean(nodewise(np.nanstd, accuracy[are_several])),
         "consensus_distance": known_mean(trace.distance[last]),
         "optimum_distance": known_mean(trace.optimum[last]),
         "stall_s": _max(trace.stalls),
+        "offline_share": offline_share(trace),
         "end_s": max(trace.ended_s.values()) if trace.has_ended else None,
         "line_busy": line_busy(trace),
         "bytes_per_node_per_s": known_mean(trace.sent[-1:] / seconds),

@@ -16,6 +16,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.scenario import checks
 from p2pfl.scenario.evidence import failures
 from p2pfl.scenario.output.tables import series
+from p2pfl.scenario.output.wording import data_texts
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.trace import Presence, Trace
 
@@ -93,7 +94,7 @@ class Result:
     def __repr__(self) -> str:
         trace, scenario, figures = self.trace, self.trace.scenario, self.figures
         verdict = "passed" if self.passed else "FAILED"
-        main = ("mean_accuracy", "mean_loss", "consensus_distance")
+        main = ("mean_accuracy", "mean_loss", "consensus_distance", "offline_share")
         lines = [
             f"{scenario.name} ({scenario.nodes} nodes, seed {scenario.seed}): {verdict}",
             *(f"{name} {figures[name]:.4g}" for name in main if not math.isnan(figures[name])),
@@ -102,6 +103,7 @@ class Result:
                 for one in checks.check_expectations(trace)
                 if not one.held
             ),
+            *(f"data of {text}" for text in data_texts(trace)),
             *(f"{name} exited unexpectedly: {why}" for name, why in trace.deaths.items()),
             *(f"{name} was still starting at the end" for name in trace.unready),
             *dict.fromkeys([*failures(trace), *trace.notes]),

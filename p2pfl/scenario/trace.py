@@ -145,6 +145,9 @@ class Trace:
         baselines: (T,) accuracy of "pooled" and "fedavg", if `measure` asks for them.
         baseline_losses: (T,) their test loss, and the final one of "alone" at every sample.
         node_steps: local steps taken by each node.
+        baseline_figures: the final figures of "pooled" and "fedavg", by their names in `Expect`.
+        cycle_ends: (k, 3) the time at which each cycle ended, its node's index, and its steps.
+        uptimes: (m, 3) the begin and end of each period in which a node was up, and its index.
         final_accuracy, latest_accuracy, records_read, epsilon: as in `spec.Expect`; None where they
             do not apply.
         may_end: the nodes run a program, or a task with epochs.
@@ -217,6 +220,9 @@ class Trace:
     folder: Path | None = None
     node_labels: Labels = field(default_factory=Labels)
     node_data: Mapping[str, NodeData] = field(default_factory=dict)
+    cycle_ends: Floats = field(default_factory=lambda: np.zeros((0, 3)))
+    uptimes: Floats = field(default_factory=lambda: np.zeros((0, 3)))
+    baseline_figures: Mapping[str, float | None] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         by_name = self.models, self.results, self.ended_s, self.members, self.scores_alone

@@ -220,6 +220,14 @@ def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected)
     assert all(words in note for words, note in zip(expected, row.notes, strict=True))
 
 
+def test_kept_runs_say_that_their_fedavg_had_too_little_churn():
+    sweep = plan_sweep("apart.py", ["churn.mode=on-off", "measure.fedavg=true"])
+    for found, count in [({}, 1), ({"offline_share": 0.3}, 0)]:
+        summary = {"versions": {"p2pfl": "0.15.0"}, "figures": found, "wall_s": 1, "ok": True}
+        (row,) = sweep_table.rows(sweep, {run.id: summary for run in sweep.runs})
+        assert sum("absent nodes train in FedAvg" in note for note in row.notes) == count
+
+
 @pytest.mark.parametrize("change", ["preset=ad-psgd", "train.drift_correction=false"])
 def test_kept_runs_that_had_no_drift_correction_are_not_said_to_have_it(change):
     sweep = plan_sweep("apart.py", [change])

@@ -51,7 +51,7 @@ CHANGES = {
     "network.latency_s=0.03 network.latency_sigma=2": "network.fifo=false",
     "churn.mode=on-off churn.session_s=0.2": """
         churn.mode=diurnal churn.offline=0.6 churn.session_s=0.1 churn.state=kept churn.silent=true
-        churn.amnesia=1.0 churn.begins_s=0.2 churn.ends_s=0.2
+        churn.amnesia=1.0 churn.begins_s=0.2 churn.ends_s=0.2 churn.steady_start=true
     """,
     "churn.mode=diurnal churn.offline=0.9": "churn.period_s=0.3",
     "adversary.attack=sign-flip": """

@@ -92,8 +92,8 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
     by_mode = {
         "none": "state amnesia begins_s ends_s",
         "on-off": "period_s",
-        "diurnal": "session_s",
-        "trace": "offline session_s period_s",
+        "diurnal": "session_s steady_start",
+        "trace": "offline session_s period_s steady_start",
     }
     yield "churn", by_mode[churn.mode], f'with churn.mode = "{churn.mode}"'
     crashes = churn.mode != "none" and (churn.state != "kept" or churn.amnesia)

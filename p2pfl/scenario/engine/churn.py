@@ -6,8 +6,8 @@
               p(t) = offline x (1 - cos(2 pi t / period_s)) / 2, once a night at most
     trace     CSV with columns node, at, up
 
-On-off starts with all nodes online; the offline share
-approaches `offline` within a few times offline x session_s seconds.
+On-off starts with all nodes online; the offline share approaches `offline` within a few times
+offline x session_s seconds. With `steady_start`, each node begins away with probability `offline`.
 
 Both stages use these functions. Each node has its own generator, so a longer run begins like a
 shorter one.
@@ -79,6 +79,10 @@ def schedule(scenario: Scenario, horizon_s: float, rng: np.random.Generator) -> 
 def _on_off(churn: Churn, rng: np.random.Generator) -> Iterator[tuple[float, float]]:
     away_s = churn.session_s * churn.offline / (1 - churn.offline)
     at = churn.begins_s
+    if churn.steady_start and rng.random() < churn.offline:
+        # an exponential period has no memory, so its rest is as long as a whole one
+        at += rng.exponential(away_s)
+        yield churn.begins_s, at
     while churn.offline:
         leaves = at + rng.exponential(churn.session_s)
         at = leaves + rng.exponential(away_s)

@@ -103,8 +103,11 @@ class Director:
 
     def _plan_churn(self, since_s: float, until_s: float) -> None:
         scenario = self._scenario
+        absent = set(initially_absent(scenario)) if self._is_random else set()
         for action in schedule(scenario, until_s, rng_for(scenario.seed, "churn")):
             if action.node in self._byzantine or action.at < since_s:
+                continue
+            if action.at == 0 and action.node in absent:  # chance must not start it later
                 continue
             if action.at == 0:  # it is away from the beginning
                 self._churned[action.node] = partial(self._stage.start, action.node)

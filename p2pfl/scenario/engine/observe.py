@@ -4,7 +4,7 @@
     Recorder      counts the events of all nodes, live or from their journals
 
 Missing measurements are NaN, never interpolated. `Recorder` is called thousands of times a second
-and keeps only counts.
+and keeps only counts and times.
 """
 
 from __future__ import annotations
@@ -112,6 +112,9 @@ class Recorder:
         self._partners = [set[str]() for _ in range(nodes if keeps_partners else 0)]
         self._indices: dict[str, int] = {}  # by id; a wiped node has several
         self._exchanges = array("d")
+        self._cycle_ends = array("d")
+        self._uptimes = array("d")
+        self._up_since: dict[int, float] = {}
         self._now_ns, self._log = now_ns, log
 
     def record(self, index: int, event: Event) -> None:
@@ -133,9 +136,10 @@ class Recorder:
                 self.cycles[index] += 1
                 self.steps[index] += event.steps
                 self.training_s[index] += event.seconds
+                self._cycle_ends.extend((now / 1e9, index, event.steps))
                 self._end_pause(index, now)
             case Started():
-                self._since[index] = now
+                self.on_resume(index)
                 self.identify(index, event.node)
 
     def identify(self, index: int, node: str) -> None:
@@ -156,6 +160,17 @@ class Recorder:
         rows = np.array(self._exchanges).reshape(-1, 3)
         return rows[np.argsort(rows[:, 0], kind="stable")]
 
+    def cycle_ends(self) -> Floats:
+        """See `Trace`."""
+        return np.array(self._cycle_ends).reshape(-1, 3)
+
+    def uptimes(self, until_s: float) -> Floats:
+        """See `Trace`; the periods of the nodes that are up end at `until_s`."""
+        lasting = [(since, until_s, index) for index, since in self._up_since.items()]
+        rows = np.concatenate([self._uptimes, np.ravel(lasting)]).reshape(-1, 3)
+        rows[:, :2] = np.minimum(rows[:, :2], until_s)
+        return rows
+
     def partners(self, index: int) -> set[int]:
         """The nodes whose models this one has mixed with."""
         return {self._indices[peer] for peer in self._partners[index] if peer in self._indices}
@@ -164,10 +179,13 @@ class Recorder:
         """Note that a node was paused or exited; downtime does not count as a stall."""
         self._end_pause(index, self._now_ns())
         self._since[index] = -1
+        if index in self._up_since:
+            self._uptimes.extend((self._up_since.pop(index), self._now_ns() / 1e9, index))
 
     def on_resume(self, index: int) -> None:
-        """Note that a node has resumed."""
+        """Note that a node has started or resumed."""
         self._since[index] = self._now_ns()
+        self._up_since.setdefault(index, self._now_ns() / 1e9)
 
     def end(self) -> None:
         """Count the time since each node's last cycle as a stall; the run may still go on."""

@@ -11,6 +11,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from p2pfl.config import NodeConfig
+from p2pfl.scenario.absences import churn_notes
 from p2pfl.scenario.checks import known_mean, worst_tenth
 from p2pfl.scenario.engine.caveats import caveats, caveats_of_run
 from p2pfl.scenario.engine.director import Director
@@ -225,6 +226,8 @@ class Run:
             stalls=stalls,
             steps=int(recorder.steps.sum()),
             node_steps=tuple(recorder.steps.astype(int).tolist()),
+            cycle_ends=recorder.cycle_ends(),
+            uptimes=recorder.uptimes(self.samples[-1].times if self.samples else 0.0),
             planned_links=tuple(sorted({link for links in planned for link in links})),
             links=used_links(exchanges, rng),
             exchanges=exchanges,
@@ -238,7 +241,8 @@ class Run:
             warnings=stage.warnings.texts(),
             **facts,
         )
-        notes = *doubts(trace), *graph_notes(trace, ids), *trace.notes, *caveats_of_run(trace)
+        found = *doubts(trace), *churn_notes(trace), *graph_notes(trace, ids)
+        notes = *found, *trace.notes, *caveats_of_run(trace)
         return replace(trace, notes=notes)
 
     async def _wait_for_starting(self, every_s: float) -> None:

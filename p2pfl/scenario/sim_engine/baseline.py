@@ -12,16 +12,19 @@ from contextlib import closing
 from dataclasses import replace
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
 from p2pfl.ports import Clock, Evaluation, Learner
+from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.alone import with_scores_alone
 from p2pfl.scenario.load import common_config
 from p2pfl.scenario.sim_engine import central
 from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.step_history import StepHistory
 from p2pfl.scenario.spec.measures import METRIC
-from p2pfl.scenario.trace import Scores, Trace
+from p2pfl.scenario.trace import Floats, Scores, Trace
 from p2pfl.sim.host import Batchable
 
 STEPS_MAX = 2000
@@ -31,6 +34,10 @@ CENTRAL_LIMIT_RUNS = 20.0
 
 _BLOCK = 100
 _EVALUATIONS = 100
+_POOLED_PARTS = 200
+"""Pooled training takes its steps in so many parts, however often the run was sampled."""
+_FINAL_SCORES = 11
+"""A final figure is the mean of so many scores, as that of a swarm with the default samples."""
 
 
 def with_baselines(trace: Trace, clock: Clock = time.monotonic) -> Trace:
@@ -53,13 +60,15 @@ def _with_central(trace: Trace, clock: Clock) -> Trace:
     nodes = [at for at, steps in enumerate(trace.node_steps) if steps and at not in trace.byzantine]
     if not nodes:
         return replace(trace, notes=(*trace.notes, "no baseline: no node took a step"))
-    steps = central.steps_so_far(trace, nodes)
+    history = StepHistory(trace, nodes)
     with closing(Learners(scenario)) as learners:
         if measure.pooled:
+            times = np.linspace(0, history.seconds, _POOLED_PARTS + 1)
+            steps = history.steps_by(times)
             pooled = central.on_schedule(learners.pooled(nodes), int(steps[-1].sum()))
             how = f"pooled: one model took {steps[-1].sum():,} steps on the data of all nodes"
             models = central.train_pooled(pooled, steps)
-            trace = _with_curve(trace, "pooled", how, models, [pooled], clock)
+            trace = _with_curve(trace, "pooled", how, times, models, [pooled], clock)
         if measure.fedavg:
             clients = [
                 central.on_schedule(learners.create(index, 0), trace.node_steps[index])
@@ -68,8 +77,12 @@ def _with_central(trace: Trace, clock: Clock) -> Trace:
             round_steps = measure.fedavg_steps or _steps_per_exchange(trace, nodes)
             name = f"FedProx (mu {measure.fedprox_mu:g})" if measure.fedprox_mu else "FedAvg"
             how = f"{name}: the same steps, in synchronous rounds of about {round_steps:.0f} steps"
-            models = central.train_fedavg(clients, steps, round_steps, measure.fedprox_mu)
-            trace = _with_curve(trace, "fedavg", how, models, clients, clock)
+            rounds = max(math.ceil(history.seconds * history.steps_per_s / round_steps), 1)
+            times = np.linspace(0, history.seconds, rounds + 1)
+            steps = history.steps_by(times)
+            mean_steps = steps[-1].max() / rounds  # fewer than `round_steps` after absences
+            models = central.train_fedavg(clients, steps, mean_steps, measure.fedprox_mu)
+            trace = _with_curve(trace, "fedavg", how, times, models, clients, clock)
     return trace
 
 
@@ -85,31 +98,46 @@ def _with_curve(
     trace: Trace,
     name: str,
     how: str,
+    times: Floats,
     models: Iterator[Vector],
     learners: Sequence[Learner],
     clock: Clock,
 ) -> Trace:
-    """Evaluate a baseline's models, one for each sample; the curve ends where training does."""
-    accuracy, loss = np.full((2, len(trace.times)), np.nan)
+    """Evaluate a baseline's models, one for each of `times`; the curve ends where training does."""
+    last_share = 0.0 if trace.has_ended else trace.scenario.measure.last_share
+    final_times = np.linspace(1 - last_share, 1, _FINAL_SCORES) * trace.seconds
+    at_samples = _latest(times, trace.times)
+    at_end = _latest(times, final_times)
     every = -(-len(trace.times) // _EVALUATIONS)
+    wanted = {*at_samples[::every].tolist(), *at_end.tolist()}
+    accuracy, loss = np.full((2, len(times)), np.nan)
     limit_s = max(CENTRAL_LIMIT_S, CENTRAL_LIMIT_RUNS * trace.wall_s)
     deadline = clock() + limit_s
     try:
-        for sample, weights in enumerate(models):
-            is_last = sample == len(trace.times) - 1
-            if is_last or sample % every == 0:
-                accuracy[sample], loss[sample] = central.scores_of(learners, weights)
-            if clock() > deadline and not is_last:
+        for place, weights in enumerate(models):
+            if place in wanted:
+                accuracy[place], loss[place] = central.scores_of(learners, weights)
+            if clock() > deadline and place < len(times) - 1:
                 how = f"the {name} baseline was given up after {limit_s:.0f} s of computing"
                 break
     except LearnerError as error:
         how = f"the {name} baseline diverged: {error}"
+    figures = {
+        f"{name}_{kind}": None if np.isnan(scores[-1]) else known_mean(scores[at_end])
+        for kind, scores in (("accuracy", accuracy), ("loss", loss))
+    }
     return replace(
         trace,
-        baselines={**trace.baselines, name: central.filled(accuracy)},
-        baseline_losses={**trace.baseline_losses, name: central.filled(loss)},
+        baselines={**trace.baselines, name: central.filled(accuracy[at_samples])},
+        baseline_losses={**trace.baseline_losses, name: central.filled(loss[at_samples])},
+        baseline_figures={**trace.baseline_figures, **figures},
         notes=(*trace.notes, how),
     )
+
+
+def _latest(times: Floats, moments: Floats) -> NDArray[np.intp]:
+    """For each moment, the place of the last of the sorted times that is not after it."""
+    return np.searchsorted(times, moments * (1 + 1e-9), "right") - 1  # despite rounding
 
 
 def with_baseline(trace: Trace) -> Trace:

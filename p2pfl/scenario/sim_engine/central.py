@@ -23,24 +23,12 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Vector, read_only
 from p2pfl.ports import Evaluation, Learner, Update, Wrapper
 from p2pfl.scenario.checks import known_mean
-from p2pfl.scenario.trace import Floats, Trace
+from p2pfl.scenario.trace import Floats
 from p2pfl.sim.host import Batchable
 
 _BLOCK = 100
 
 Steps = NDArray[np.int64]
-
-
-def steps_so_far(trace: Trace, nodes: Sequence[int]) -> Steps:
-    """(T, len(nodes)) the local steps that these nodes had taken by each sample.
-
-    A node's total is exact; it is spread over the samples as its cycles were.
-    """
-    cycles = np.nan_to_num(trace.cycles[:, nodes])
-    cycles = np.maximum.accumulate(cycles)  # a crash may set the counter back
-    totals = np.array(trace.node_steps)[list(nodes)]
-    steps: Steps = np.rint(cycles / np.maximum(cycles[-1], 1) * totals).astype(np.int64)
-    return steps
 
 
 def on_schedule(learner: Learner, steps: int) -> Learner:
@@ -61,11 +49,11 @@ class _Stretched(Wrapper):
 
 
 def train_pooled(learner: Learner, steps: Steps) -> Iterator[Vector]:
-    """Yield the weights, (d,), at each sample.
+    """Yield the weights, (d,), at each of T times.
 
     Args:
         learner: has the data of all nodes.
-        steps: (T, n) as of `steps_so_far`.
+        steps: (T, n) what each node has taken by then.
 
     Raises:
         LearnerError: training diverged.
@@ -83,11 +71,11 @@ def train_pooled(learner: Learner, steps: Steps) -> Iterator[Vector]:
 def train_fedavg(
     learners: Sequence[Learner], steps: Steps, round_steps: float, mu: float = 0.0
 ) -> Iterator[Vector]:
-    """Yield the server's weights, (d,), at each sample: those of the latest round that is over.
+    """Yield the server's weights, (d,), at each of T even times: those of the latest round.
 
     Args:
         learners: of the n nodes.
-        steps: (T, n) as of `steps_so_far`.
+        steps: (T, n) what each node has taken by then.
         round_steps: what the node with the most steps takes in a round, on average.
         mu: weight of FedProx's proximal term.
 
@@ -95,7 +83,8 @@ def train_fedavg(
         LearnerError: training diverged.
     """
     samples = np.arange(len(steps))
-    rounds = max(math.ceil(steps[-1].max() / round_steps), 1)
+    # the quotient may be a whole number with an error of rounding
+    rounds = max(math.ceil(steps[-1].max() / round_steps - 1e-6), 1)
     ends = np.linspace(0, samples[-1], rounds + 1)[1:]
     due = np.stack([np.interp(ends, samples, of_node) for of_node in steps.T], axis=1)
     of_rounds = np.diff(np.rint(due).astype(np.int64), axis=0, prepend=0)

@@ -49,6 +49,9 @@ class Churn(Table):
         0.3, description="share that is away: on average (on-off), at night (diurnal)"
     )
     session_s: Positive = Field(20.0, description="on-off: mean length of a session")
+    steady_start: bool = Field(
+        False, description="on-off: the share `offline` is away from the start; otherwise nobody"
+    )
     period_s: Positive = Field(120.0, description="diurnal: length of a day")
     trace: str | None = Field(None, description="CSV with columns node, at and up (0 or 1)")
     state: Literal["kept", "checkpoint", "lost"] = Field(
@@ -73,7 +76,7 @@ class Churn(Table):
     def _check_keys(self) -> Churn:
         if (self.mode == "trace") != bool(self.trace):
             raise ValueError("'trace' and mode = \"trace\" need each other")
-        idle = self.model_fields_set & {"offline", "session_s", "period_s"}
+        idle = self.model_fields_set & {"offline", "session_s", "period_s", "steady_start"}
         if self.mode == "none" and idle:
             keys = ", ".join(sorted(idle))
             raise ValueError(f'{keys}: there is no random churn while mode is "none"')

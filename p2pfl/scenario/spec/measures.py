@@ -49,7 +49,7 @@ class Measure(Table):
     fedavg_steps: int | None = Field(
         None,
         ge=1,
-        description="local steps of the busiest node in a round of FedAvg; by default a round for "
+        description="local steps of the fastest node in a round of FedAvg; by default a round for "
         "each exchange that it initiates",
     )
     fedprox_mu: NonNegative = Field(0.0, description="weight of FedProx's proximal term in FedAvg")
@@ -122,6 +122,7 @@ class Expect(Table):
         "quadratic: distance of the mean model from the mean of the optima"
     )
     stall_s: Bound | None = _figure("longest pause between two cycles of a node that was up")
+    offline_share: Bound | None = _figure("share of their time that nodes were away")
     end_s: Bound | None = _figure("program, epochs: when the last node ended")
     line_busy: Bound | None = _figure("network.shared_bytes_per_s: share of it that was used")
     bytes_per_node_per_s: Bound | None = _figure("sent, message bodies")

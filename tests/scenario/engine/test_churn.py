@@ -67,6 +67,13 @@ def test_on_off_times_are_exponential_and_begin_with_everybody_there() -> None:
     assert np.std(away) == pytest.approx(np.mean(away), rel=0.05)
 
 
+def test_a_steady_start_has_the_stated_share_away_from_the_beginning() -> None:
+    found = absences(scenario(1000, mode="on-off", offline=0.8, steady_start=True), 50.0)
+    for at in (0.0, 5.0, 45.0):
+        away = sum(any(a <= at < b for a, b in of_node) for of_node in found) / 1000
+        assert away == pytest.approx(0.8, abs=0.04), at
+
+
 def test_diurnal_churn_follows_its_cosine() -> None:
     found = absences(scenario(4000, mode="diurnal", offline=0.5, period_s=100.0), 300.0)
     for at in (0.0, 25.0, 50.0, 90.0, 125.0, 250.0):

@@ -8,6 +8,7 @@ from itertools import count
 import numpy as np
 import pytest
 
+from p2pfl import Scenario
 from p2pfl.errors import ConfigError
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.simulated.quadratic import Quadratic
@@ -24,6 +25,7 @@ from p2pfl.scenario.sim_engine.baseline import (
 )
 from p2pfl.scenario.sim_engine.central import train_fedavg, train_pooled
 from p2pfl.scenario.sim_engine.stage_sim import simulate
+from p2pfl.scenario.sim_engine.step_history import StepHistory
 from tests.scenario.traces import made, made_scenario
 
 
@@ -113,6 +115,43 @@ def test_a_run_reports_and_draws_its_baselines_unless_they_are_given_up():
     given_up = with_baselines(run, lambda: next(slow_clock))
     assert figures(given_up)["pooled_accuracy"] is None
     assert "given up" in given_up.notes[-1]
+
+
+def churned(samples):
+    churn = {"mode": "on-off", "offline": 0.6, "session_s": 0.4, "state": "kept"}
+    return Scenario(
+        nodes=5,
+        task={"name": "digits-numpy", "partition": "classes:2"},
+        churn=churn,
+        compute={"step_s": 0.02},
+        duration={"seconds": 3},
+        measure={"samples": samples, "fedavg": True, "pooled": True},
+    ).run(seed=1)
+
+
+@pytest.mark.slow
+def test_no_figure_of_a_baseline_depends_on_the_samples():
+    few, many = churned(3), churned(70)
+    for name in ("fedavg_accuracy", "fedavg_loss", "pooled_accuracy", "pooled_loss"):
+        assert few.figures[name] == many.figures[name]
+    assert few.trace.baseline_losses["fedavg"][-1] == many.trace.baseline_losses["fedavg"][-1]
+
+
+def test_steps_fall_only_where_a_node_was_up_and_training():
+    # n1 sleeps from 1.5 s to 7.5 s within a cycle, and n2 stops training after 2 s
+    ends = [(at, 0, 10) for at in (1, 8, 9, 10)] + [(at / 2, 1, 2) for at in range(1, 5)]
+    uptimes = [(0, 1.5, 0), (0, 10, 1), (7.5, 10, 0)]
+    trace = made(2, cycle_ends=np.array(ends, float), uptimes=np.array(uptimes, float))
+    history = StepHistory(trace, [0, 1])
+    steps = history.steps_by(np.array([0, 1.5, 3, 7.5, 10]))
+    assert steps.T.tolist() == [[0, 15, 15, 15, 40], [0, 4, 8, 8, 8]]
+    assert history.steps_per_s == 10
+
+
+def test_a_cycle_that_the_end_cuts_off_keeps_no_node_out_of_the_last_round():
+    ends = np.array([(at, 0, 10) for at in range(1, 10)], float)
+    history = StepHistory(made(1, cycle_ends=ends, uptimes=np.array([[0, 9.9, 0]])), [0])
+    assert history.steps_by(np.array([9.35, 9.9])).ravel().tolist() == [85, 90]
 
 
 def test_the_proximal_term_needs_fedavg():
