@@ -166,7 +166,8 @@ class Trust:
         if not is_told and len(self.denied_by) < _DENIALS_SHOWN:
             text = self.denied_by[reply.sender] = (
                 f"{named(reply.name, reply.address)} refuses this node, which is revoked or on "
-                "its deny list; ask whoever runs that member"
+                "its deny list; ask whoever runs that member. After a `p2pfl deny`, "
+                f"`p2pfl allow {self.me[:8]}` there lets it in"
             )
             log.warning("%s", text)
 

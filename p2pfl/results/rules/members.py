@@ -166,8 +166,9 @@ class MemberRecord:
         self.has_grown = False
         for peer in peers:
             node, one = peer.node, self.member(peer.node)
-            if peer.name != node[:8] or not one.name:  # a rumour has the id for a name
-                one.name = peer.name
+            is_rumour = peer.name == node[:8]  # which has the id for a name
+            if peer.name != one.name and not (is_rumour and one.name):
+                self._rename(node, peer.name)
             counts = node in self.here and node not in idle
             if peer.steps and peer.steps != one.steps:
                 advances.append(self._count(peer, one, now))
@@ -179,12 +180,19 @@ class MemberRecord:
                 self.training.add(node)
             one.was_missed |= node not in self.here
             if peer.is_member != self._is_live.get(node, node == self.me):
-                self.changes.append(Change(now, node, peer.name, peer.is_member))
+                self.changes.append(Change(now, node, one.name, peer.is_member))
                 self.has_grown |= peer.is_member
         was_live, self._is_live = self._is_live, {peer.node: peer.is_member for peer in peers}
         self._forget(was_live)
         self._call_roll(now)
         return advances
+
+    def _rename(self, node: str, name: str) -> None:
+        """A member may join by rumour, before its name is known."""
+        self.known[node].name = name
+        for place, change in enumerate(list(self.changes)):
+            if change.node == node:
+                self.changes[place] = change._replace(name=name)
 
     def _count(self, peer: Peer, one: Member, now: float) -> Advance:
         before = one.steps if peer.node in self._is_live else None

@@ -2,6 +2,7 @@
 
 import pytest
 
+from p2pfl.core.membership.peer_table import Peer
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.results.rules.members import GIVEN_UP_S
 from tests.results.rules.test_contributors import Watched
@@ -86,3 +87,10 @@ def test_hearsay_only_adds_to_what_a_member_has_stated_of_its_classes():
     record.member("x").stated = bytes([0, 9, 0])
     record.on_told("x", "x", 0, 0, bytes([0, 2, 5]))
     assert record.known["x"].stated == bytes([0, 9, 5])
+
+
+def test_a_member_that_has_joined_by_rumour_is_named_once_it_has_spoken():
+    record = Watched("a").contributors.record
+    for name in "b", "boris", "b":
+        record.observe([Peer("a", "a", 1, True), Peer("b", name, 1, True)], 101, 101)
+    assert [one.name for one in record.changes] == ["boris"]
