@@ -385,6 +385,10 @@ def _disk_services(
     question.unlink(missing_ok=True)
     deny = partial(_deny, node, is_study=bool(invitation.study))
     services["deny"] = partial(state_files.serve_questions, question, deny)
+    question = path / state_files.RESTORE_REQUEST
+    question.unlink(missing_ok=True)
+    restore = partial(_restore, node, is_study=bool(invitation.study))
+    services["restore"] = partial(state_files.serve_questions, question, restore)
     if node.throttle.plan is not None:
         services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
     return services
@@ -400,6 +404,12 @@ async def _retire(node: Node, word: str, *, is_study: bool) -> Mapping[str, obje
     from p2pfl.build import retiring
 
     return await retiring.retire(node, word, is_study=is_study)
+
+
+async def _restore(node: Node, choice: str, *, is_study: bool) -> Mapping[str, object]:
+    from p2pfl.build import restoring
+
+    return await restoring.restore(node, choice, is_study=is_study)
 
 
 async def _deny(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:

@@ -138,7 +138,7 @@ def _in_gossip(node: Node, verb: str, *, is_study: bool) -> tuple[Keeper, Absenc
             + with_flag
         )
     fix = f"restart each node {with_flag}"
-    keeper, peers = node.keeper, node.peers
+    keeper = node.keeper
     absences = keeper.absences_in_gossip() if keeper else None
     if keeper is None or absences is None:
         wait = "it has its own wait for an absent one, which wait_minutes sets"
@@ -146,12 +146,17 @@ def _in_gossip(node: Node, verb: str, *, is_study: bool) -> tuple[Keeper, Absenc
             f"only gossip can {verb} a member, and not a run by epochs or a lockstep; "
             + (wait if verb == "retire" else fix)
         )
-    if any(peers.supports(one, _OF_OTHER_MODES) for one in peers.trainers()):
+    if has_other_modes(node):
         raise ConfigError(
             "members of this swarm run by epochs, in lockstep or in robust mode, where none can "
             f"{verb} another; " + ("see their status" if verb == "retire" else fix)
         )
     return keeper, absences
+
+
+def has_other_modes(node: Node) -> bool:
+    """Return whether a member that trains runs by epochs, in lockstep or in robust mode."""
+    return any(node.peers.supports(one, _OF_OTHER_MODES) for one in node.peers.trainers())
 
 
 def _check_other(node: Node, verb: str, member: str) -> None:

@@ -60,7 +60,7 @@ _COMMANDS = {
     "record": ("p2pfl.cli.record", "Turn the journals of real nodes into a scenario."),
     "topology": ("p2pfl.cli.topology", "Draw a topology and measure how fast it mixes."),
     "models": ("p2pfl.cli.models", "List the models that a node has kept."),
-    "restore": ("p2pfl.cli.models", "Continue the swarm from a kept model."),
+    "restore": ("p2pfl.cli.restore", "Continue the swarm from a kept model, or begin anew."),
     "samples": ("p2pfl.cli.samples", "Write sample tables, images or texts for a first try."),
     "backbones": ("p2pfl.cli.backbones", "Download the models for images and text into a folder."),
     "spec": ("p2pfl.cli.tables", "Write a file that pins how a table's columns are encoded."),

@@ -1,4 +1,4 @@
-"""`p2pfl models` lists the models that a node has kept; `p2pfl restore` continues from one."""
+"""`p2pfl models` lists the models that a node has kept."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.options import F, json_option, quiet_option
+from p2pfl.cli.options import F, json_option
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.support.text import one_line
@@ -70,7 +70,8 @@ def models(state_dir: Path, as_json: bool) -> None:
     `run-1`, `run-2` and so on are the results of the swarm's runs. `sealed` is the newest model
     that the sites have signed, `mean` this node's estimate of the swarm's model, `shared` the last
     mean of all members, `latest` this node's own model, and `best` the best on its own test data.
-    The others are a history that thins out with age, and one that teaches absent members' classes.
+    The others are a history that thins out with age, those that a restore or a peer's model has
+    replaced, and one that teaches absent members' classes.
     """
     from p2pfl.lan.storage.kept_models import choose_model, list_models, warn_of_damage
 
@@ -102,13 +103,15 @@ def _names(model: Listed, listing: Listing) -> list[str]:
 
 
 def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
+    from p2pfl.core.results.provenance import REPLACED
     from p2pfl.lan.storage.provenance_text import time_text
 
     age, sealed = model.provenance.age, model.provenance.sealed
     provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
     provenance["at"] = model.provenance.date
-    del provenance["clock_at"], provenance["score_history"]
+    del provenance["clock_at"], provenance["score_history"], provenance["origin"]
     provenance["data_mark"] = provenance.pop("node_state")["data_mark"]
+    provenance["is_replaced"] = model.reason == REPLACED
     provenance["retired"] = model.provenance.retired
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
@@ -145,12 +148,15 @@ def _rows(model: Listed, listing: Listing) -> list[dict[str, str]]:
 
 
 def _row(model: Listed, names: list[str], listing: Listing) -> dict[str, str]:
+    from p2pfl.core.results.provenance import REPLACED
+
     provenance, results = model.provenance, listing.results()
+    shown = ", ".join(name for name in names if name not in results)
     result = next((name for name in names if name in results), "")
     is_partial = result and provenance.sealed is not None and provenance.sealed.shortfall
     return {
         "id": model.id,
-        "name": ", ".join(name for name in names if name not in results),
+        "name": f"{shown} (replaced)".strip() if model.reason == REPLACED else shown,
         "result": f"{result} (partial)" if is_partial else result,
         "run": str(provenance.run),
         "time": f"{datetime.fromtimestamp(provenance.date, UTC).astimezone():%Y-%m-%d %H:%M:%S}",
@@ -161,9 +167,12 @@ def _row(model: Listed, names: list[str], listing: Listing) -> dict[str, str]:
 
 
 def _is_of_other_rows(model: Listed, listing: Listing) -> bool:
-    """Whether its score may be of other test data than that of the best model."""
+    """Whether its score is known to be of other test data than that of the best model."""
     score, newest = model.provenance.score, listing.best and listing.best.provenance.score
-    return bool(score and newest and newest.test_set and score.test_set != newest.test_set)
+    if not (score and newest):
+        return False
+    are_named = score.test_set and newest.test_set  # p2pfl up to 0.14 did not name its test data
+    return score.test_set != newest.test_set if are_named else score.samples != newest.samples
 
 
 def _score_text(provenance: Provenance) -> str:
@@ -186,11 +195,16 @@ def _trained_by(provenance: Provenance) -> str:
 
 def describe_model(found: CheckpointFile, *, has_score: bool = True) -> str:
     """Say which model was chosen, how good it is, and who trained it."""
-    from p2pfl.cli.model_score import score_text
     from p2pfl.lan.storage.checkpoint_file import CHOSEN_AS
 
-    provenance = found.saved.provenance
-    parts = [f"model '{found.about[CHOSEN_AS]}'"]
+    return describe_provenance(found.about[CHOSEN_AS], found.saved.provenance, has_score=has_score)
+
+
+def describe_provenance(name: str, provenance: Provenance, *, has_score: bool = True) -> str:
+    """As `describe_model`, for the model of this name."""
+    from p2pfl.cli.model_score import score_text
+
+    parts = [f"model '{name}'"]
     if provenance.sealed is not None:
         kind = "final" if provenance.sealed.is_final else "sealed"
         if provenance.sealed.shortfall:
@@ -241,55 +255,3 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
     if listing.best is not None and (gain(listing.best.provenance, chosen) or 0.0) > 2 * TOLERANCE:
         notes.append(f"--model best has {listing.best.provenance.score} on this node's test data")
     return notes
-
-
-@click.command(
-    epilog="""\b
-Example:
-  p2pfl models state
-  p2pfl restore state 3fa91c
-"""
-)
-@state_dir_argument
-@click.argument("model", metavar="sealed|best|shared|ID")
-@json_option
-@quiet_option
-def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
-    """Continue the swarm from a model that a stopped node has kept.
-
-    First stop the member that has spoilt the model, or it does so again. When this node starts, all
-    others take the model over, so one node is enough. With --fault-model byzantine no node trusts
-    a single one: stop them all, and restore on each.
-    """
-    from p2pfl.cli.resolve import path_text
-    from p2pfl.cli.restore_scores import doubts, score_entries, score_lines
-    from p2pfl.core.results.listing import model_id
-    from p2pfl.lan.storage.kept_models import list_models
-    from p2pfl.lan.storage.restore import restore as restore_model
-
-    found, replaced = restore_model(state_dir, model)
-    restored, undo = found.saved.provenance, replaced and model_id(replaced)
-    warnings = doubts(restored, replaced, list_models(state_dir))
-    if as_json:
-        facts = {"model": model, "age": steps_of(found.saved.age), "replaced": undo}
-        echo(json.dumps(facts | score_entries(restored, replaced) | {"warnings": warnings}))
-    elif not quiet:
-        echo(f"restored {describe_model(found, has_score=restored.sealed is not None)}")
-        for line in score_lines(restored, replaced):
-            echo(line)
-        echo(f"{_how_to_go_on(state_dir)}: the other nodes then take this model over")
-        if undo is not None:
-            echo(f"to undo this: p2pfl restore {path_text(state_dir)} {undo}")
-    for warning in () if as_json else warnings:
-        echo(f"warning: {warning}", err=True)
-
-
-def _how_to_go_on(state_dir: Path) -> str:
-    """Sites whose run has ended take no model, so they have to begin the next one."""
-    from p2pfl.lan.storage.kept_models import list_models
-
-    newest = list_models(state_dir).sealed
-    seal = newest.provenance.sealed.seal if newest and newest.provenance.sealed else None
-    if seal is None or not seal.is_complete:
-        return "start the node as before"
-    return "the run has ended, so start every site with --next-run"

@@ -11,7 +11,8 @@ from p2pfl.core.results.listing import Listing
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.score import Score
 from p2pfl.results.rules.score_watch import figure_of, least_fall
-from p2pfl.support.units import count_text
+from p2pfl.support.text import one_line
+from p2pfl.support.units import count_text, list_text
 
 
 def score_lines(restored: Provenance, replaced: Provenance | None) -> list[str]:
@@ -49,7 +50,25 @@ def doubts(restored: Provenance, replaced: Provenance | None, listing: Listing) 
     else:
         why = _doubt_of_other(restored, replaced, best.score, best.at)
         fix = "restore an earlier one instead" if best.score.is_private else "consider 'best'"
-    return [f"this model may be spoilt: {why}; {fix}"] if why else []
+    found = [f"this model may be spoilt: {why}; {fix}"] if why else []
+    if best.at == restored.at and replaced and (names := _missed_by_best(best.score, replaced)):
+        found.append(
+            f"this model is from before the swarm had learnt from {names}, which this node's test "
+            f"data may not show; {fix}"
+        )
+    return found
+
+
+def _missed_by_best(best: Score, replaced: Provenance) -> str:
+    """Name the trainers of the replaced model whose data the best one has not learnt."""
+    baseline = replaced.node_state.baseline
+    if best.has_all_classes or baseline is None or baseline.company is None:
+        return ""
+    if not baseline.company:
+        return "all its members" if replaced.contributors else ""
+    unwanted = {*baseline.company, *replaced.node_state.excluded}
+    names = [name for node, name in replaced.contributors.items() if node not in unwanted]
+    return one_line(list_text(sorted(names), 5))
 
 
 def _doubt_of_best(best: Score, replaced: Score | None) -> str:

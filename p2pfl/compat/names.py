@@ -272,6 +272,7 @@ SUCCESSORS: Mapping[str, str] = {
 """What the notice recommends instead of such a module, if not the home of its first name."""
 
 NAMES: Mapping[str, Mapping[str, str]] = {
+    "p2pfl.cli.models": _from("cli.restore", "restore"),
     "p2pfl.config": _from("config", CourtesyConfig="ThrottleConfig", FiguresConfig="StatusConfig"),
     "p2pfl.core.events": _from("core.events", Measured="Evaluated"),
     "p2pfl.core.exchange.mixing": _from("compat.adapters", "mixing_weight"),
@@ -317,6 +318,7 @@ NAMES: Mapping[str, Mapping[str, str]] = {
 
 NAMES_OF_0_2 = frozenset(
     [
+        "p2pfl.cli.models",
         "p2pfl.core.exchange.mixing",
         "p2pfl.core.results.provenance",
         "p2pfl.core.update.momentum",

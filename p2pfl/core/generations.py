@@ -2,7 +2,8 @@
 
 The high bits of a model's age count restores, and the low bits its local steps. So the generation
 is in every checkpoint and every exchange, and nodes of earlier releases pass it on unread. A model
-of a higher generation replaces one of a lower, however many steps that has.
+of a higher generation replaces one of a lower, however many steps that has. Where that would be
+wrong, a node first raises its own; see `results/origin.py`.
 """
 
 from __future__ import annotations
@@ -11,10 +12,14 @@ NEGLIGIBLE_AGE = 0.05
 """A model with this share of a later one's training had hardly begun to learn."""
 _STEP_BITS = 36
 """Enough for ten years at 200 steps a second, and for 131,072 generations."""
+GENERATION_MAX = 2**17 - 1
+"""The highest in which steps can be counted. Releases up to 0.15 can overshoot it by one."""
+_OLD_RELEASE_FACTOR = 16
+"""Nodes before 0.4 know no generations, and take over a model of ten times their age."""
 
 
 def generation_of(age: int) -> int:
-    """How often the swarm was continued from a restored model, at least."""
+    """The number that rises whenever a model is put in the place of all others."""
     return age >> _STEP_BITS
 
 
@@ -26,6 +31,19 @@ def steps_of(age: int) -> int:
 def age_of(generation: int, steps: int) -> int:
     """The age of a model of this generation with so many local steps."""
     return generation << _STEP_BITS | steps
+
+
+def next_generation(generation: int, *, has_old_peers: bool) -> int:
+    """The generation whose model replaces those of this one, as far as the counter reaches.
+
+    Args:
+        has_old_peers: a member may run a release before 0.4.
+    """
+    for_old_peers = _OLD_RELEASE_FACTOR * generation
+    # half of the counter is kept for counting by ones, even if old peers then no longer follow
+    if has_old_peers and 0 < for_old_peers <= (GENERATION_MAX + 1) // 2:
+        return for_old_peers
+    return min(generation + 1, GENERATION_MAX)
 
 
 def is_behind(age: int, others_age: int, ratio: float) -> bool:

@@ -29,7 +29,7 @@ from p2pfl.node.training.progress import Progress
 from p2pfl.ports import Clock, Learner, Scratch, Transport
 
 if TYPE_CHECKING:
-    from p2pfl.node.hooks import Keeping, Run, SpeedWatch
+    from p2pfl.node.hooks import Keeping, Replacing, Run, SpeedWatch
     from p2pfl.node.mode import Mode
 
 
@@ -77,6 +77,10 @@ class Components(Protocol):
     @property
     def speeds(self) -> SpeedWatch:
         """Follows how fast the members train."""
+
+    @property
+    def restoring(self) -> Replacing | None:
+        """None if the node keeps no models, or does not gossip."""
 
     def result(self, *, sealed: bool = True) -> Result:
         """Return the model that users get now."""

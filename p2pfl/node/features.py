@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from p2pfl.lockstep.mode import LockstepMode
     from p2pfl.lockstep.relay import Relay
     from p2pfl.results.keeper import Keeper
+    from p2pfl.results.restoring import Restoring
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
     from p2pfl.updates.mode import EpochsMode
@@ -39,6 +40,7 @@ __all__ = [
     "Member",
     "PlannedRun",
     "Relay",
+    "Restoring",
     "SealedRun",
     "Sealer",
     "TaskTrainer",
@@ -53,6 +55,7 @@ _MODULES = {
     "Member": "p2pfl.lockstep.member",
     "PlannedRun": "p2pfl.updates.run",
     "Relay": "p2pfl.lockstep.relay",
+    "Restoring": "p2pfl.results.restoring",
     "SealedRun": "p2pfl.results.sealed_run",
     "Sealer": "p2pfl.results.sealer",
     "TaskTrainer": "p2pfl.updates.task",

@@ -97,11 +97,15 @@ class GossipMode:
 
     async def provenance(self) -> Provenance:
         """Tell who has trained the model, and when they last did so together."""
-        keeper = self._node.keeper
+        keeper, restoring = self._node.keeper, self._node.restoring
+        if restoring is not None:  # the last checkpoint may be the only copy of a replaced model
+            await restoring.flush()
         provenance = await keeper.before_checkpoint() if keeper else self._node.result().provenance
         state = self._node.state
         time = state.staleness.time.saved(state.age, self._node.clock())
         provenance = provenance.with_node_state(training_time=time)
+        if restoring is not None:
+            provenance = restoring.provenance(provenance)
         run = self._node.current_run
         if run is not None:
             return run.provenance(provenance)

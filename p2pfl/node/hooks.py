@@ -64,6 +64,9 @@ class Run(Service, Protocol):
     def trained_by(self) -> dict[str, str]:
         """Return the names, by id, of those who have trained the node's weights."""
 
+    def on_restored(self, trainers: Iterable[str]) -> None:
+        """Take the ids of those who have trained the weights that the node has just restored."""
+
     def provenance(self, of_model: Provenance) -> Provenance:
         """Add to a checkpoint's description what a restart must know of the run."""
 
@@ -95,6 +98,19 @@ class ClassCounts(Protocol):
 
     def are_alike(self, member: str, others: Iterable[str]) -> bool:
         """Return whether the counts show that a member has the classes of each of the others."""
+
+
+class Replacing(Protocol):
+    """Keeps the models that a restore or a peer's model replaces."""
+
+    async def flush(self) -> None:
+        """Write those that wait in memory."""
+
+    def provenance(self, of_model: Provenance) -> Provenance:
+        """Add to a checkpoint's description what a later restore must know."""
+
+    def replaced(self) -> dict[str, Any] | None:
+        """Describe the last one, with the command that brings it back."""
 
 
 class Keeping(Protocol):

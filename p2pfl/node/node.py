@@ -109,6 +109,7 @@ class Node:
         puller: downloads a peer's model when this node's has fallen far behind.
         responder: answers all requests.
         keeper: keeps earlier models, and says which is the result; None without `models`.
+        restoring: restores a model, and keeps those that are replaced; in gossip with a keeper.
         checkpointer: saves what a restart needs.
         mode: trains by gossip, by epochs or in lockstep.
         trainer: takes the cycles of gossip. A lockstep has none, so there it is `progress`, from
@@ -157,6 +158,7 @@ class Node:
     trainer: Trainer | Progress
     peering: Peering
     keeper: features.Keeper | None
+    restoring: features.Restoring | None = None
     current_run: Run | None = None
     sealer: features.Sealer | None = None
     lockstep: features.Member | None = None
@@ -227,7 +229,7 @@ class Node:
         self._build_peers(saved, signer, revocations, first_seq, home)
         self._build_exchanges()
         self._build_storage(saved, pace, store, models)
-        self._choose_mode(saved, queued_s)
+        self._choose_mode(saved, models, queued_s)
         self._build_what_calls_the_mode()
         self._lifetime = Lifetime(
             node=self,
@@ -465,7 +467,7 @@ class Node:
             complete=lambda saved: self.mode.complete(saved),
         )
 
-    def _choose_mode(self, saved: Checkpoint, queued_s: Clock) -> None:
+    def _choose_mode(self, saved: Checkpoint, models: ModelStore | None, queued_s: Clock) -> None:
         self.speeds = Speeds(self)
         if self.config.stop.members and self.learner.is_loop:
             assert self.keeper is not None
@@ -480,6 +482,7 @@ class Node:
             self.rpc.riders.append(WeightingRider(self))
             if self.learner.plan is None:
                 self._build_gossip(saved, queued_s)
+                self._build_restoring(saved, models)
             else:
                 self._build_task_by_epochs(queued_s)
         self.rpc.announced |= self.mode.capabilities
@@ -522,6 +525,23 @@ class Node:
             )
             gossip.attach("sealer", run)
             self._attach(run)
+
+    def _build_restoring(self, saved: Checkpoint, models: ModelStore | None) -> None:
+        if self.keeper is None or models is None:
+            return
+        self.restoring = features.Restoring(
+            self,
+            keeper=self.keeper,
+            store=models,
+            saved=saved,
+            executor=self._executor,
+            serial=self._serial,
+            spawn=self._spawn,
+        )
+        self.state.before_take_over = self.restoring.before_take_over
+        if self.restoring.capabilities:
+            self.rpc.origin_rider = self.restoring.origins
+            self.rpc.announced |= self.restoring.capabilities
 
     def _build_task_by_epochs(self, queued_s: Clock) -> None:
         run = self._planned_run(self.config.stop)

@@ -4,6 +4,10 @@ Two models are compared only on the same rows. So the best one is scored again a
 whenever the test data change, and the alarm's figures move with that score. The new score goes into
 the checkpoints (`Baseline`), so the model's file is written only once.
 
+A node's own test data favour a model that has learnt from little else. So the best is chosen anew
+once the model has learnt from further members (`rules/company.py`), unless they have spoilt it.
+While some are away, a higher score counts only on test data of all classes.
+
 A loop evaluates by itself, and a node may keep no models. Nothing can be scored again then, and
 test data count as the same while their number changes only a little at a time.
 """
@@ -27,7 +31,8 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
-from p2pfl.results.rules.score_watch import ScoreWatch, figure_of, noise_of
+from p2pfl.results.rules.company import Company
+from p2pfl.results.rules.score_watch import ScoreWatch, figure_of, least_fall, noise_of
 from p2pfl.results.shared_model import SharedModel
 
 if TYPE_CHECKING:
@@ -79,14 +84,19 @@ class BestModel:
         self._has_fallen = self._has_new_rows = False
         self._is_unscored = self._changes_unannounced = False
         self._has_test_data = node.learner.is_loop or node.learner.evaluation_steps is not None
+        self._company_of_best = frozenset(provenance.contributors if provenance else ())
+        self._is_outdated = False
         if provenance is not None and provenance.score is not None:
             self._resume(provenance, provenance.score, saved)
+        self._company = Company(self._company_of_best)
         last = self._previous or saved.score
         results.test_set = last.test_set if last else 0.0
 
     def _resume(self, best: Provenance, score: Score, saved: Provenance) -> None:
         """After a crash, the best model's file can be newer or older than the checkpoint."""
         baseline = saved.node_state.baseline
+        if baseline is not None and baseline.company is not None:
+            self._company_of_best = frozenset(baseline.company)
         if baseline is not None and baseline.at == best.at:
             score, self._chosen_with = baseline.score, baseline.chosen_with
             self.provenance = replace(best, score=score)
@@ -122,7 +132,12 @@ class BestModel:
             self._has_fallen,
             self._watch.warnings.get(FALL, ""),
             self._present,
+            tuple(sorted(self._company_of_best)),
         )
+
+    def begin_anew(self) -> None:
+        """Note that the swarm starts again from the initial weights, which is no fall."""
+        self._watch, self._is_outdated = ScoreWatch(), True
 
     def on_new_test_data(self) -> None:
         """Note that earlier scores are of other rows."""
@@ -183,8 +198,29 @@ class BestModel:
             return False
         if best is None or not self._continues(score):
             return True
+        if self._has_more_company(score, found, best):
+            return True
+        is_partly_alone = self._company_of_best & self._company.unsettled
+        if is_partly_alone and not score.has_all_classes:
+            return False
         lead = self._lead_needed(best)
         return figure_of(score) > figure_of(best) + lead if lead > 0 else score.beats(best)
+
+    def _has_more_company(self, score: Score, found: Evaluation, best: Score) -> bool:
+        """Whether the present model has learnt from members that the best lacks, and is sound."""
+        if self._company.settled <= self._company_of_best:
+            return False
+        is_best_alone = not self._company_of_best
+        if score.has_all_classes and not is_best_alone:  # the score shows what they have added
+            return False
+        # Other classes cost accuracy on these rows, and no figure tells that from a spoilt model.
+        lacks_classes = found.chance is not None and not score.has_all_classes
+        if lacks_classes and is_best_alone:
+            return True
+        fall = figure_of(best) - figure_of(score)
+        if found.narrow_accuracy is not None and self._narrow is not None:
+            fall = min(fall, self._narrow - found.narrow_accuracy)
+        return fall <= least_fall(best) and not self._has_fallen
 
     def _lead_needed(self, best: Score) -> float:
         """On changing rows a spoilt model gets many tries, and wins one by chance.
@@ -214,9 +250,19 @@ class BestModel:
         self, score: Score, found: Evaluation, age: int, weights: Callable[[], Vector]
     ) -> None:
         """Take an evaluation of the present model; `weights` returns what was measured."""
+        if self._is_outdated:
+            # the first evaluation since may still be of the old model
+            self.provenance = self.evaluation = self._previous = self._present = None
+            self._company, self._company_of_best = Company(), frozenset()
+            self._is_outdated = self._has_fallen = self._is_unscored = False
+            return
         if self._is_unscored:
             return
-        is_best = self.is_beaten_by(found)
+        # a loop has asked before, and has copied the weights only if the answer was yes
+        has_weights = self.is_beaten_by(found) or not self._node.learner.is_loop
+        if not self._shared.has_common_end:
+            self._company.observe(self._shared.latest())
+        is_best = has_weights and self.is_beaten_by(found)
         self._warn(score, found, age)
         self._previous = self._present = replace(score, is_exact=False, age=age)
         self._has_new_rows = False
@@ -227,6 +273,14 @@ class BestModel:
             self._writer.pending[BEST] = self._results.model(weights(), self.provenance)
             self.evaluation, self._narrow = found, found.narrow_accuracy
             self._chosen_with, self._has_fallen = score, False
+            self._take_company()
+
+    def _take_company(self) -> None:
+        """Members that sleep in turn stay in it, or each return would count as a newcomer."""
+        settled = self._company.settled
+        if not (settled or self._company.unsettled):  # the node has become a swarm of its own
+            self._company_of_best = frozenset()
+        self._company_of_best |= settled
 
     def _warn(self, score: Score, found: Evaluation, age: int) -> None:
         if not self._continues(score):

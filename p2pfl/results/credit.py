@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
@@ -11,9 +11,15 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, CatchUp, Exchange, Flow, Model, ModelReply, Packet
-from p2pfl.results.rules.trainers import TRAINERS_MAX, Trainers, key_of, pack_keys, unpack_keys
+from p2pfl.results.rules.trainers import (
+    TRAINERS_EXTENSION,
+    TRAINERS_MAX,
+    Trainers,
+    key_of,
+    pack_keys,
+    unpack_keys,
+)
 
-_EXTENSION = "trainers"
 _RUN_EXTENSION = "run"
 """Left out in the first run."""
 _FLOWS_REMEMBERED = 256
@@ -57,6 +63,11 @@ class Credit:
         self._of_flows = dict.fromkeys(self._of_flows, frozenset())
         self._heard.clear()
 
+    def on_restored(self, trainers: Iterable[str]) -> None:
+        """Take the ids of those who have trained the weights that the node has just restored."""
+        self.of_mean = frozenset()
+        self._trainers = Trainers(self._me, trainers, self._state.own_steps, self._state.lineage)
+
     def keys(self) -> frozenset[str]:
         """Return the keys of those who have trained the weights as they are now."""
         self._trainers.follow(self._state.own_steps, self._state.lineage)
@@ -84,7 +95,7 @@ class Credit:
             flow = f"{peer} {self._peers.incarnation_of(peer)} {body.seq}"
             keys = self._of_flows.get(flow, keys)
             put_bounded(self._of_flows, flow, keys, _FLOWS_REMEMBERED)
-        found = {_EXTENSION: pack_keys(keys)}
+        found = {TRAINERS_EXTENSION: pack_keys(keys)}
         if self._run > 1 and self._peers.supports(peer, Capability.TRAINERS_OF_RUN):
             found[_RUN_EXTENSION] = b"%d" % self._run
         return found
@@ -112,7 +123,7 @@ class Credit:
 
     def _trainers_in(self, packet: Packet) -> frozenset[str]:
         # A peer that has not heard from this node yet sends none; its next weights will tell.
-        told = unpack_keys(packet.extensions.get(_EXTENSION, b""))
+        told = unpack_keys(packet.extensions.get(TRAINERS_EXTENSION, b""))
         if packet.capabilities & Capability.TRAINERS_OF_RUN.value:
             is_of_run = packet.extensions.get(_RUN_EXTENSION, b"1") == b"%d" % self._run
             return told if is_of_run else frozenset()

@@ -10,6 +10,7 @@ These are all the models that a node holds in gossip:
     proposed   those that the sites are about to sign (`copies.py`)
     best       the best on its test data, on the disk (`best_model.py`)
     history    earlier ones, and the result of each run, on the disk
+    replaced   those that a restore or a peer's model has replaced, on the disk (`replacements.py`)
     good       the last sound weights, in case training diverges (`node/training/rollback.py`)
 
 Cycles, exchanges and the update rule also have working vectors, which `node/memory.py` counts.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -128,6 +128,10 @@ class SealedRun:
     def trained_by(self) -> dict[str, str]:
         """Return the names, by id, of those who have trained the node's weights."""
         return self.sealer.trained_by()
+
+    def on_restored(self, trainers: Iterable[str]) -> None:
+        """Take the ids of those who have trained the weights that the node has just restored."""
+        self.sealer.credit.on_restored(trainers)
 
     def provenance(self, of_model: Provenance) -> Provenance:
         """Add who has trained the node's weights."""

@@ -214,6 +214,6 @@ PROTOCOL = names("""
     Term: seat update
     Update: digest nbytes sets_pace
     document: ends findings run
-    extension: degree directory mean reach run trainers values wait
+    extension: degree directory mean origin reach run trainers values wait
     status: age clock_ms has_lost_start moment
     """)

@@ -7,7 +7,7 @@ starts a new *lineage*; flows and updates that were computed from the replaced o
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 
 import numpy as np
@@ -29,7 +29,7 @@ from p2pfl.core.exchange.mixing import (
 )
 from p2pfl.core.exchange.staleness import Staleness, caught_up
 from p2pfl.core.exchange.swarm_mean import SwarmMean
-from p2pfl.core.generations import NEGLIGIBLE_AGE, is_behind
+from p2pfl.core.generations import NEGLIGIBLE_AGE, age_of, generation_of, is_behind, steps_of
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.halves import Estimate
@@ -55,6 +55,7 @@ class Replica:
         cycle_steps, cycle_s: K of the latest cycle, and the mean time between cycles.
         mixes: how many exchanges have changed the weights.
         cues: tell the learner of those changes, if it has some.
+        before_take_over: is told the age of the weights that are about to replace these.
         mean: estimates the mean of the swarm's models.
         rule: what happens to a training update.
         catching_up: whether the node is behind, or fetching a model.
@@ -84,6 +85,7 @@ class Replica:
         self.cycle_s = 0.0
         self.mixes = 0
         self.cues: Cues | None = None
+        self.before_take_over: Callable[[int], None] = lambda _: None
         self.lineage = 0
         self.mean = SwarmMean()
         self.rule = rule
@@ -238,6 +240,15 @@ class Replica:
         """Take the age of weights that the caller has changed itself."""
         self.age = age
 
+    def raise_generation(self, generation: int) -> None:
+        """Go on with the same model, and the same estimate of the mean, in a higher generation."""
+        if self.mean.weights is not None and generation_of(self.mean.age) == generation_of(
+            self.age
+        ):
+            self.mean.age = age_of(generation, steps_of(self.mean.age))
+        self.age = age_of(generation, steps_of(self.age))
+        self._version += 1  # snapshots have the age
+
     @property
     def version(self) -> int:
         """A number that rises whenever the weights change."""
@@ -269,6 +280,11 @@ class Replica:
         return self._replace(Encoded("float32", good.size, good.view(np.uint8)), self.age)
 
     def take_over(self, weights: Vector, age: int) -> None:
+        """Announce that other weights replace the model, and then do as `start_lineage`."""
+        self.before_take_over(age)
+        self.start_lineage(weights, age)
+
+    def start_lineage(self, weights: Vector, age: int) -> None:
         """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
         self.x = weights
         if self.filter.has_scale and not self.distances.norm:

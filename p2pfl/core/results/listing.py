@@ -10,11 +10,12 @@ from hashlib import blake2b
 from os import PathLike
 from typing import NamedTuple
 
-from p2pfl.core.generations import generation_of
+from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.results.provenance import (
     BEST,
     LATEST,
     MEAN,
+    REPLACED,
     SEALED,
     SHARED,
     TEACHER,
@@ -26,6 +27,7 @@ from p2pfl.core.results.provenance import (
 )
 
 MODELS_MAX = 24
+REPLACED_MAX = 8
 _SEALED_ID = re.compile("[0-9a-f]{12}")
 
 
@@ -35,7 +37,8 @@ class Listed:
 
     Attributes:
         id: six hex digits, or the twelve of a sealed model; `LATEST` for the checkpoint.
-        reason: why it was written: `LATEST`, `SEALED`, `SHARED`, `BEST`, `TEACHER` or `HISTORY`.
+        reason: why it was written: `LATEST`, `SEALED`, `SHARED`, `BEST`, `TEACHER`, `REPLACED` or
+            `HISTORY`.
         layout: the digest of its model.
     """
 
@@ -190,16 +193,21 @@ def model_id(provenance: Provenance) -> str:
 
 
 def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:
-    """Choose the kept models to delete: beaten ones, then history, the teacher, and the best.
+    """Choose the kept models to delete: beaten ones, history, replaced ones, teacher and best.
 
-    The last two sealed ones always stay, and so does the result of every run, beyond all bounds.
+    The last two sealed ones always stay. So do the last replaced one and the result of every run,
+    beyond all bounds.
     """
     sealed = [model for model in listing.models if model.reason == SEALED][:2]
-    staying = [*sealed, *listing.results().values()]
+    replaced = [model for model in listing.models if model.reason == REPLACED]
+    staying = [*sealed, *replaced[:1], *listing.results().values()]
     kept = Listing([m for m in listing.models if m.reason != LATEST and m not in staying])
     fitting = Listing([model for model in listing.fitting() if model.reason != LATEST])
     teacher = next((model for model in fitting.models if model.reason == TEACHER), None)
     essential = [model for model in (fitting.shared, fitting.best, teacher) if model is not None]
+    # by their steps, so that a run of mistaken restores does not push out the first victim
+    longest = sorted(replaced[1:], key=lambda model: -steps_of(model.provenance.age))
+    essential += [model for model in longest[: REPLACED_MAX - 1] if model not in essential]
     others = [model for model in kept.models if model not in essential and model.reason != TEACHER]
     history = [model for model in others if not _is_beaten(model, fitting.best)]
 
@@ -219,7 +227,9 @@ def _is_beaten(model: Listed, best: Listed | None) -> bool:
     """Whether this was the best model, and another now is on the same test data."""
     ours, theirs = model.provenance.score, best.provenance.score if best else None
     is_rival = model.reason == BEST and not model.provenance.is_former_best
-    return is_rival and ours is not None and bool(theirs and theirs.is_comparable(ours))
+    if not (is_rival and ours and theirs and theirs.is_comparable(ours)):
+        return False
+    return not ours.beats(theirs)  # or it has lost the name to more members, or to a new beginning
 
 
 def _least_missed(history: Sequence[Listed], now: float) -> Listed:

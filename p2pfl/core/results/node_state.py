@@ -28,6 +28,7 @@ class Baseline:
         has_fallen: the score has fallen since the model was chosen, and nothing has been restored.
         warning: about a fall that still lasts.
         present: the score of the node's present model, when it was last compared.
+        company: the ids of those whose data it had learnt; p2pfl 0.15 did not store them.
     """
 
     at: float
@@ -38,6 +39,7 @@ class Baseline:
     has_fallen: bool = False
     warning: str = ""
     present: Score | None = None
+    company: tuple[str, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,7 @@ class NodeState:
         retirements, denials: those that the record had.
         excluded: the ids for which it did not wait.
         baseline: never sent.
+        old_peers: the ids of the members that were last heard with a release before 0.4.
     """
 
     data_mark: str = ""
@@ -98,4 +101,5 @@ class NodeState:
     retirements: tuple[Retirement, ...] = ()
     excluded: tuple[str, ...] = ()
     baseline: Baseline | None = None
+    old_peers: tuple[str, ...] = ()
     denials: tuple[Denial, ...] = ()

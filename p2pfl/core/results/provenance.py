@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from p2pfl.core.generations import NEGLIGIBLE_AGE, generation_of, is_behind, steps_of
 from p2pfl.core.results.node_state import NodeState
+from p2pfl.core.results.origin import Origin
 from p2pfl.core.results.score import Score
 from p2pfl.core.results.seal import Seal, pack, unpack_seal
 from p2pfl.errors import WireError
@@ -30,6 +31,7 @@ BEST = "best"
 HISTORY = "history"
 SEALED = "sealed"
 TEACHER = "teacher"
+REPLACED = "replaced"
 
 DAY_S = 86_400.0
 """After so long without the missing members, those who are left are the swarm."""
@@ -125,6 +127,7 @@ class Provenance:
         is_former_best: it was the best before its node's program began anew from its own weights.
         score_history: what a script has pooled in that run; see `updates/reporting`.
         new_data_age: the age at which a member last got new training data; 0 if none has.
+        origin: in a checkpoint of gossip, its training; p2pfl 0.15 did not store it.
         node_state: that of the node which took it, at that time.
     """
 
@@ -145,6 +148,7 @@ class Provenance:
     is_former_best: bool = False
     score_history: str = ""
     new_data_age: int = 0
+    origin: Origin | None = field(default=None, kw_only=True)
     node_state: NodeState = field(default=NodeState(), kw_only=True)
 
     @property
@@ -275,7 +279,9 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
     if sealed.run < latest.run or (later is not None and elapsed_s(sealed.at, later.at) > DAY_S):
         return False
     if later is not None:
-        has_grown = later.contributors.keys() > sealed.contributors.keys()
+        # a seal gives only the beginning of the id of a trainer that its proposer did not know
+        trainers = tuple(sealed.contributors)
+        has_grown = not all(node.startswith(trainers) for node in later.contributors)
         if has_grown or is_behind(sealed.age, later.age, _OUTGROWN_AGE):
             return False
     return not is_negligible(sealed, latest)

@@ -59,6 +59,8 @@ class Capability(IntFlag):
     """Reads the extensions `away` and `teacher`."""
     RETIREMENTS = 1 << 24
     """Reads the extension `retired`; announced in gossip, but not in a study or robust mode."""
+    ORIGINS = 1 << 25
+    """Reads the extension `origin`; announced in gossip, but not in a study or robust mode."""
     DENIALS = 1 << 26
     """Reads the extension `denied`; announced where `RETIREMENTS` is."""
     MEAN = 1 << 12
@@ -74,6 +76,7 @@ _OF_SOME = (
     | Capability.MEAN
     | Capability.NO_DATA
     | Capability.RETIREMENTS
+    | Capability.ORIGINS
     | Capability.DENIALS
     | Capability.ROBUST
     | Capability.SEALS

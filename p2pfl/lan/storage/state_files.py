@@ -34,6 +34,7 @@ REQUEST = "export-request"
 FINISH_REQUEST = "finish-request"
 RETIRE_REQUEST = "retire-request"
 DENY_REQUEST = "deny-request"
+RESTORE_REQUEST = "restore-request"
 """Its question is `deny` or `allow`, a space, and the member."""
 _NOTE = "namesake-{}.json"
 FORMAT = 1

@@ -219,6 +219,7 @@ class LoopStart:
                 age=max(self._age, last.provenance.age),
                 contributors=last.provenance.contributors,
                 steps_apart=max(last.provenance.steps_apart, 1) if had_parted else 0,
+                origin=last.provenance.origin,
             )
         goes_on = is_related and provenance.age and self._resume is not False
         if saved is not None and saved.provenance.progress and goes_on:

@@ -77,6 +77,10 @@ class Puller:
         if older := self.state.catching_up.take_older():
             self.spawn(self.catch_up(*older), name="catch up")
 
+    def on_own_generation(self) -> None:
+        """Note that the node has raised its generation itself, and has taken over no model."""
+        self._generation = generation_of(self.state.age)
+
     def _tell_of_restore(self) -> None:
         """Say why the training so far is gone; a node that has just begun has lost none."""
         age = self.state.age

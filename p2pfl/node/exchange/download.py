@@ -17,7 +17,7 @@ import numpy as np
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.staleness import caught_up
-from p2pfl.core.generations import steps_of
+from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks
@@ -51,7 +51,7 @@ async def pull(
     model = result.body
     if result.failure is not None or not isinstance(model, Model) or model.payload is None:
         return None, result.seconds
-    return None if rpc.trust.is_blocked(peer) else model, result.seconds
+    return None if rpc.trust.is_blocked(peer) or rpc.shuns(peer) else model, result.seconds
 
 
 class Download:
@@ -68,6 +68,7 @@ class Download:
         self._peers = peers
         self._weights: Vector | None = None
         self._next = self._steps_before = 0
+        self._generation = 0  # of the parts
 
     @property
     def share(self) -> float | None:
@@ -88,6 +89,7 @@ class Download:
         is_fast = not state.times.is_slow and state.times.of(peer).claimed_bandwidth == math.inf
         is_slow, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
         tries = _FAILURES_MAX if state.is_downloading else _SMALL_TRIES
+        own_generation = generation_of(state.age)
         while failures < tries and self._is_wanted(age) and (sources := self._best_sources()):
             if failures or is_slow or peer not in sources:
                 peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
@@ -103,11 +105,19 @@ class Download:
                 values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
                 await asyncio.sleep(_RETRY_S)
                 continue
+            # parts from before a restore and from after it make no model
+            if self._next and generation_of(model.age) != self._generation:
+                self._next = 0
+                continue
+            self._generation = generation_of(model.age)
             start, kept = self._next * unit_of(size), state.kept_share(model.age)
             rest, own = weights[start:], state.x[start:]
             for at in chunks(model.payload.size):
                 rest[at] = caught_up(own[at], model.payload.values(at), kept)
                 await asyncio.sleep(0)
+            if generation_of(state.age) != own_generation:  # what made it catch up no longer holds
+                self.drop()
+                return
             self._next, failures = following, 0
             if seconds > SHORTEST_S:  # so that peers hear of a slow line before they fill it
                 state.times.on_transfer(peer, model.payload.nbytes, seconds)

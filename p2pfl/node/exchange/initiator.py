@@ -472,7 +472,8 @@ class Initiator:
         if result.failure is Outcome.MISFIT or not isinstance(reply, Reply):
             self.state.unanswered(exchange, self.clock())
             return
-        if isinstance(reply, CatchUp) and self.trust.is_blocked(exchange.peer):
+        is_unwanted = self.trust.is_blocked(exchange.peer) or self.rpc.shuns(exchange.peer)
+        if isinstance(reply, CatchUp) and is_unwanted:
             reply = Cancelled(exchange.seq)
         assert result.packet is not None
         mixed, mixing = self._begin_settling(exchange, reply, result.packet)

@@ -330,6 +330,9 @@ class Responder:
         mixing: Mixing | None = None
         extensions = pack_wait(self.calls.waited_s(sender)) if isinstance(body, Exchange) else None
         match body:
+            case Exchange() if self._must_wait(packet, body):
+                state.decline(sender, packet.incarnation, body.seq, now)
+                reply = Busy(_CROSSED_RETRY_S)
             case Exchange() if (declined := self.uploads.on_exchange(sender, body)) is not None:
                 state.decline(sender, packet.incarnation, body.seq, now)
                 reply = declined
@@ -380,6 +383,12 @@ class Responder:
             if mixing is not None:
                 mixing.abort()  # nobody will drive it
             raise
+
+    def _must_wait(self, packet: Packet, request: Exchange) -> bool:
+        """Whether it is not settled yet how the two models stand to each other."""
+        if self.state.reply_cache.find(packet.sender, request.seq) is not None:
+            return False  # a duplicate gets the cached reply
+        return self.rpc.origin_rider is not None and self.rpc.origin_rider.puts_off(packet)
 
     def _pulled(self, request: Pull, of_teacher: bytes | None) -> tuple[Model, Mixing | None]:
         if of_teacher is None:

@@ -135,6 +135,26 @@ class WeightsRider(Protocol):
         ...
 
 
+class OriginRider(Protocol):
+    """Settles, before two models mix, whether a restore has put one of them first."""
+
+    def extensions(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
+        """Return what a packet to this member with this body is to carry."""
+        ...
+
+    def on_packet(self, packet: Packet) -> None:
+        """Read a member's packet; that may raise the generation of the node's model."""
+        ...
+
+    def puts_off(self, request: Packet) -> bool:
+        """Return whether an exchange that `on_packet` has read must be repeated later."""
+        ...
+
+    def shuns(self, peer: str) -> bool:
+        """Return whether the node must not take a member's model."""
+        ...
+
+
 @dataclass(slots=True)
 class RpcResult:
     """The result of a request.
@@ -191,6 +211,7 @@ class Rpc:
     announced: int = ALL
     riders: list[Rider] = field(default_factory=list)
     weights_rider: WeightsRider | None = None
+    origin_rider: OriginRider | None = None
     is_of_other_run: Callable[[str], bool] | None = None
     settings: PeerSettings = field(init=False)
     _addresses: ContactBackoff = field(init=False)
@@ -300,12 +321,18 @@ class Rpc:
             found |= self.state.staleness.time.extensions(to, self.state.age, self.clock())
         if self.weights_rider is not None and self.peers.supports(to, Capability.TRAINERS):
             found |= self.weights_rider.extensions(to, body)
+        if self.origin_rider is not None:
+            found |= self.origin_rider.extensions(to, body, request)
         return found
+
+    def shuns(self, peer: str) -> bool:
+        """See `OriginRider`."""
+        return self.origin_rider is not None and self.origin_rider.shuns(peer)
 
     def is_apart(self, peer: str) -> bool:
         """Return whether no weights may go to a member or come from it."""
         is_of_other_run = self.is_of_other_run is not None and self.is_of_other_run(peer)
-        return is_of_other_run or self.has_other_settings(peer)
+        return is_of_other_run or self.has_other_settings(peer) or self.shuns(peer)
 
     def mixing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these members without those that are apart."""
@@ -339,6 +366,8 @@ class Rpc:
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
+        if self.origin_rider is not None:  # first, since what follows compares ages
+            self.origin_rider.on_packet(packet)
         self.state.rule.on_packet(packet, now)
         if isinstance(packet.body, _WITH_TIME):
             time = self.state.staleness.time

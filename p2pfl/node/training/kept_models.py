@@ -8,7 +8,15 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from p2pfl.core.results.listing import Listing, model_id, surplus
-from p2pfl.core.results.provenance import LATEST, MEAN, SEALED, SHARED, Provenance, supersedes
+from p2pfl.core.results.provenance import (
+    LATEST,
+    MEAN,
+    REPLACED,
+    SEALED,
+    SHARED,
+    Provenance,
+    supersedes,
+)
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles
 from p2pfl.support.units import size_text
@@ -104,7 +112,7 @@ class KeptModels:
         budget = self._budget_bytes
         if budget is None:
             budget = max(self._default_bytes, _BUDGET_MODELS * nbytes)
-        if nbytes > budget and reason != SEALED:
+        if nbytes > budget and reason not in (SEALED, REPLACED):
             if self.is_enabled and not self._has_warned:
                 log.warning(
                     "only the latest model is kept: one takes %s, and kept_models_bytes is %s",

@@ -14,6 +14,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Encoded, Snapshot, codec_of
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.generations import generation_of
 from p2pfl.core.parameters import Vector, chunks, is_finite
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import DAY_S
@@ -61,17 +62,23 @@ class Rollback:
 
     def _is_outdated(self, good: Snapshot) -> bool:
         """Whether to renew a large target; it may wear the disk, so at a checkpoint's pace."""
-        if self.state.age >= 2 * good.age + _LARGE_GOOD_EVERY:
+        if self._is_from_before_restore(good) or self.state.age >= 2 * good.age + _LARGE_GOOD_EVERY:
             return True
         pause_s = DAY_S * self.state.x.nbytes / self.config.checkpoint_bytes_per_day
         return self.progress.cycles % _LARGE_GOOD_EVERY == 0 and self.clock() > good.taken + pause_s
+
+    def _is_from_before_restore(self, good: Snapshot) -> bool:
+        return generation_of(good.age) != generation_of(self.state.age)
 
     async def recover(self, error: LearnerError) -> None:
         """Record a failure, roll back if that is due, and back off."""
         self._failures += 1
         detail = f"{error}; the update was dropped"
-        broken = not is_finite(self.state.x) or self._failures >= _TRIES_BEFORE_ROLL_BACK
-        if broken and self._good is not None:
+        has_overflowed = not is_finite(self.state.x)
+        broken = has_overflowed or self._failures >= _TRIES_BEFORE_ROLL_BACK
+        # a failing learner must not bring back, for all members, the model that was given up
+        may_return = self._good and (has_overflowed or not self._is_from_before_restore(self._good))
+        if broken and may_return and self._good is not None:
             await drive(self.state.roll_back(self._good.encoded.values()))
             detail = f"{error}; rolled back to the last good weights"
         self.recorder.fault("training", detail)

@@ -11,6 +11,7 @@ from collections.abc import Iterable
 
 from p2pfl.core.results.seal import SITES_MAX
 
+TRAINERS_EXTENSION = "trainers"
 TRAINERS_MAX = 2 * SITES_MAX
 """A seal has no room to name more."""
 _KEY_DIGITS = 8

@@ -243,13 +243,13 @@ def test_a_seal_gives_way_to_a_swarm_that_has_trained_on_for_a_day_without_seali
 def test_a_restore_begins_a_generation_that_no_earlier_seal_stands_for(state):
     add_sealed(Disk(state), 1000, "c" * 12, is_final=True)
     generations = []
-    for _ in range(2):
+    for _ in range(7):
         output("restore", state, "sealed")
         listing = json_output("models", state)
         latest = listing["models"][0]
         assert (listing["default"], latest["age"], latest["sealed"]) == ("latest", 1000, None)
         generations.append(latest["generation"])
-    assert generations == [1, 16], "no seal says that all peers know generations"
+    assert generations == [1, 2, 3, 4, 5, 6, 7]
 
 
 def test_finish_needs_a_running_node(state):

@@ -1,0 +1,77 @@
+"""Answers `p2pfl restore` at a running node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.build.retiring import check_right, has_other_modes
+from p2pfl.core.results.listing import model_id
+from p2pfl.core.results.restoring import INITIAL
+from p2pfl.core.update.schedule import LEVEL_MIN
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage import provenance_text
+
+if TYPE_CHECKING:
+    from p2pfl.node.node import Node
+
+
+async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
+    """Continue the swarm from a model of this name or id, or begin anew from the `INITIAL` one.
+
+    Raises:
+        ConfigError: there is no such model, or the node may not restore it; nothing has changed.
+    """
+    _check_mode(node, is_anew=choice.lower() == INITIAL, is_study=is_study)
+    assert node.restoring is not None
+    check_right(node, "restore")
+    await node.prepare_export()  # so that every name means what `p2pfl models` shows for it
+    chosen, replaced = await node.restoring.restore(choice)
+    await node.prepare_export()
+    return {
+        "replaced": model_id(replaced),
+        "provenances": [provenance_text.encode(one) for one in (chosen, replaced)],
+        "doubts": list(_doubts_of_beginning(node)) if choice.lower() == INITIAL else [],
+        **await node.restoring.wait_for_peers(),
+    }
+
+
+def _check_mode(node: Node, *, is_anew: bool, is_study: bool) -> None:
+    """Refuse in the modes in which a retirement is refused, and after the end of a run."""
+
+    def fix(to_restore: str) -> str:
+        return "give every node a new state directory" if is_anew else to_restore
+
+    if is_study or node.config.study:
+        raise ConfigError(
+            "no running site of a study replaces the model of all; "
+            + ("write a new study" if is_anew else "stop this one, restore, and start it again")
+        )
+    if node.config.fault_model == "byzantine":
+        raise ConfigError(
+            "in robust mode no node takes a single peer's model; "
+            + fix("stop them all, and restore on each")
+        )
+    is_gossip = node.keeper is not None and node.keeper.absences_in_gossip() is not None
+    if not is_gossip or has_other_modes(node):
+        raise ConfigError(
+            "members of this swarm run by epochs, in lockstep or in robust mode, where no running "
+            "node replaces the model; " + fix("stop this one, restore, and start it again")
+        )
+    if node.current_run is not None and node.current_run.has_ended():
+        raise ConfigError(
+            "this run has ended, so no site takes another model; start every site with --next-run, "
+            "and repeat the command"
+        )
+
+
+def _doubts_of_beginning(node: Node) -> Iterator[str]:
+    """Say what may keep the initial weights from being trained."""
+    rate, peak = node.state.rule.schedule.rates or (0.0, 0.0)
+    if rate < LEVEL_MIN * peak:
+        yield (
+            f"no schedule begins anew, and this node's learning rate is down to {rate / peak:.0%} "
+            "of its peak; to train at the full rate, give every node a new state directory"
+        )
+    if (budget := node.learner.budget) is not None:
+        yield f"the privacy budget does not begin anew: {budget.steps_left} steps are left"

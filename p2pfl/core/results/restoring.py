@@ -1,0 +1,92 @@
+"""The rules of a restore that hold alike at a running node and at a stopped one."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from p2pfl.core.generations import age_of, generation_of, next_generation, steps_of
+from p2pfl.core.results.listing import Listing
+from p2pfl.core.results.origin import Origin
+from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.wire.messages import AGE_MAX
+from p2pfl.errors import ConfigError
+
+INITIAL = "initial"
+"""Stands for the name of a model, where a swarm is to begin anew."""
+
+
+def origin_of(saved: Provenance, node: str) -> Origin:
+    """Return the origin of a node's checkpoint; p2pfl up to 0.15 stored only who trained it."""
+    if saved.origin is not None:
+        return saved.origin
+    members = (one.node for one in saved.node_state.members)
+    trainers = {*saved.trained_by, *saved.contributors, *members, node} if saved.age else {node}
+    return Origin.of_trainers(trainers, saved.age).bounded()
+
+
+def restored_age(chosen_age: int, generation: int, *, has_old_peers: bool) -> int:
+    """Return the age under which a model replaces all that have up to this generation."""
+    steps = max(steps_of(chosen_age), 1)  # no node takes a model of no steps
+    return age_of(next_generation(generation, has_old_peers=has_old_peers), steps)
+
+
+def restored_provenance(
+    chosen: Provenance, own: Provenance | None, listing: Listing, *, node: str, now: float
+) -> Provenance:
+    """Describe the checkpoint that a restore writes for a stopped node.
+
+    Args:
+        own: describes the checkpoint that it replaces; None if that is lost.
+        now: Unix seconds.
+    """
+    before = own or chosen
+    generation = max(generation_of(model.provenance.age) for model in listing.models)
+    has_old_peers = bool(before.node_state.old_peers)
+    if before.origin is None:  # such a checkpoint does not say which releases its peers have
+        has_old_peers = not _have_all_sealed(listing)
+    age = restored_age(chosen.age, generation, has_old_peers=has_old_peers)
+    baseline = own.node_state.baseline if own else None
+    node_state = replace(
+        before.node_state,
+        teacher="",  # it may be as spoilt as what is replaced
+        kept_classes=(),
+        training_time=None,
+        baseline=baseline and replace(baseline, has_fallen=False, warning="", present=None),
+    )
+    return replace(
+        chosen,
+        at=max(now, *(model.provenance.at + 1e-3 for model in listing.models)),
+        clock_at=now,
+        # a counter that an earlier release has used up cannot fall
+        age=AGE_MAX if generation > generation_of(age) else age,
+        steps_apart=0,
+        sealed=None,
+        origin=origin_of(before, node).restored(node, now),
+        node_state=node_state,
+    )
+
+
+def _have_all_sealed(listing: Listing) -> bool:
+    """Whether all who trained the latest model have signed a seal, and so know generations."""
+    sealed = listing.sealed.provenance.sealed if listing.sealed else None
+    seal = sealed.seal if sealed else None
+    signers = {receipt.node for receipt in seal.receipts} if seal else set()
+    trainers = listing.latest.provenance.contributors if listing.latest else {}
+    return bool(signers) and signers >= trainers.keys()
+
+
+def with_last_score(replaced: Provenance) -> Provenance:
+    """Give a node's present model the score with which it was last compared to the best one.
+
+    Its own score is older if it has just lost its estimate of the mean.
+    """
+    baseline = replaced.node_state.baseline
+    return replace(replaced, score=baseline.present) if baseline and baseline.present else replaced
+
+
+def private_choice(choice: str) -> ConfigError:
+    """Return the refusal of a model that private test data have picked."""
+    return ConfigError(
+        f"model '{choice}' was picked by this node's private test data, and sending it would "
+        "reveal that choice; restore one by its time, as `p2pfl models` lists them"
+    )

@@ -1,0 +1,94 @@
+"""Keeps each trained model that a node gives up, and says how to get it back.
+
+No rule can tell an abandoned model from that of a swarm which new devices have joined, and a
+restore may be a mistake. So the replaced model reaches the disk before the next checkpoint does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.core.generations import steps_of
+from p2pfl.core.results.listing import model_id
+from p2pfl.core.results.provenance import REPLACED, Provenance
+from p2pfl.ports import Checkpoint, Executor, ModelStore
+from p2pfl.support import shell
+from p2pfl.support.text import one_line
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
+
+log = logging.getLogger(__name__)
+
+_NONE_KEPT = "kept_models_bytes is 0"
+
+
+class Replacements:
+    """Writes replaced models at once, whatever the disk's wear."""
+
+    def __init__(self, node: Components, store: ModelStore, executor: Executor) -> None:
+        self._node = node
+        self._store = store
+        self._executor = executor
+        self._unwritten: list[tuple[Checkpoint, str]] = []
+        self._writing = asyncio.Lock()
+        kept = (one.provenance for one in store.listing().models if one.reason == REPLACED)
+        self._last: Provenance | None = next(kept, None)
+
+    def add(self, model: Checkpoint, cause: str) -> None:
+        """Take a model for the next `flush`; `cause` says what has replaced it."""
+        self._unwritten.append((model, cause))
+
+    async def flush(self) -> None:
+        """Write the models of `add`, or wait until that is done."""
+        async with self._writing:
+            while self._unwritten:
+                model, cause = self._unwritten[0]
+                if fault := await self.write(model):
+                    text = f"{cause} has replaced this node's, which is not kept: {fault}"
+                    self._node.recorder.notice("replaced", text)
+                    log.warning("%s", text)
+                else:
+                    self.tell(model.provenance, cause)
+                del self._unwritten[0]  # only now, since a shutdown may cancel the write
+
+    async def write(self, model: Checkpoint) -> str:
+        """Write a model that is given up; return why that has failed, if it has."""
+        if not self._store.is_enabled:
+            return _NONE_KEPT
+        try:
+            await self._executor(self._store.keep, model, REPLACED)
+        except OSError as error:
+            return error.strerror or str(error)
+        return ""
+
+    def tell(self, kept: Provenance, cause: str) -> None:
+        """Say in the log, the journal and the status that a written model has been replaced."""
+        self._last = kept
+        text = (
+            f"{cause} has replaced this node's, of age {steps_of(kept.age):,}; "
+            f"to bring that back for the whole swarm: {self._command(kept)}"
+        )
+        self._node.recorder.notice("replaced", text)
+        log.warning("%s", text)
+
+    def describe(self) -> dict[str, Any] | None:
+        """Return the entry `replaced` of the status; members read it, so it has no path."""
+        if (kept := self._last) is None:
+            return None
+        at = datetime.fromtimestamp(max(int(kept.date), 0), UTC)
+        age, command = steps_of(kept.age), self._command(kept)
+        return {
+            "model": model_id(kept),
+            "age": age,
+            "at": at.isoformat(),
+            "command": command,
+            "text": f"a model of age {age:,} was replaced on {at:%Y-%m-%d %H:%M} UTC; "
+            f"to bring it back: {command}",
+        }
+
+    def _command(self, kept: Provenance) -> str:
+        return one_line(shell.join(["p2pfl", "restore", self._node.config.name, model_id(kept)]))
