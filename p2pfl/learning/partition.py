@@ -181,6 +181,10 @@ def parse_partition(text: str) -> Partition:
 class Shard:
     """Part `index` (from 0) of `count`; people write it `index + 1/count`: 1/20 .. 20/20.
 
+    Attributes:
+        deal: maps the samples' owners to the indices of their shards. Without it, or if it gives
+            None, they are dealt in sorted order.
+
     Raises:
         ConfigError: the index is not in 0 .. count - 1, or the seed is negative.
     """
@@ -189,6 +193,7 @@ class Shard:
     count: int
     partition: Partition = Partition()
     seed: int = 0
+    deal: Callable[[Labels], Labels | None] | None = None
 
     def __post_init__(self) -> None:
         if self.count < 1:

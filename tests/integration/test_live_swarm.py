@@ -126,3 +126,10 @@ async def test_a_hub_that_is_paused_by_its_name_falls_silent_and_comes_back(live
         assert hub.status()["cycles"] <= cycles + 1
         await nodes.heal()
         await nodes.until(lambda: nodes.peers["cam"] == 2 and hub.status()["cycles"] > cycles + 1)
+
+
+async def test_a_named_node_gets_the_rows_of_its_owner(live_swarm):
+    task = points(owners=["Amsterdam"] * 50 + ["Rome"] * (len(X) - 50))
+    topology = [("Rome", "Amsterdam")]
+    async with live_swarm(task, nodes=2, partition="owners", topology=topology) as nodes:
+        assert nodes["Amsterdam"].node.learner.samples == 50

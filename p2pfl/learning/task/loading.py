@@ -112,7 +112,13 @@ def own_part(task: Task, train: Data, shard: Shard | None) -> Data:
     if shard is None or is_empty(train):
         return train
     owners = owners_of(task, shard.partition)
-    if task.may_be_empty and owners is not None and owners.shape == (count(train),):
+    # another rule needs no owners, and `shard_of` refuses those that do not fit the samples
+    if owners is None or owners.shape != (count(train),):
+        return shard_of(train, shard, owners)
+    if shard.deal and (places := shard.deal(owners)) is not None:
+        rows = np.flatnonzero(places == shard.index)
+        return subset(train, rows) if len(rows) or isinstance(train, tuple) else NO_SAMPLES
+    if task.may_be_empty:
         present = len(set(owners.tolist()))  # the last shards wait for further owners
         if shard.index >= present:
             return subset(train, np.arange(0)) if isinstance(train, tuple) else NO_SAMPLES

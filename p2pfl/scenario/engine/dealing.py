@@ -53,13 +53,13 @@ class Dealer:
         self._record(nodes, parts, rows)
         return nodes
 
-    def places(self, owners: NDArray[Any]) -> NDArray[Any]:
+    def places(self, owners: NDArray[Any] | None) -> NDArray[Any] | None:
         """For each sample's owner, the place of its node among those that train.
 
-        Owners that cannot be used are returned as they are, for the partition to refuse.
+        None for owners that cannot be used, which the partition will refuse.
         """
         if (distinct := _distinct(owners)) is None:
-            return owners
+            return None
         parts, codes, rows = distinct
         return np.searchsorted(self._trainers, self.deal(OWNERS, parts, rows))[codes]
 
@@ -69,7 +69,7 @@ class Dealer:
         A real node's shard k has the sorted owners k, k + nodes, ..., so only whole shards move.
         """
         in_order = list(range(self._nodes))
-        if owners is None or (distinct := _distinct(owners)) is None:
+        if (distinct := _distinct(owners)) is None:
             return in_order
         parts, _, rows = distinct
         nodes = self.deal(OWNERS, parts, rows)
@@ -93,9 +93,9 @@ class Dealer:
             self.node_data[ours[node]] = NodeData(tuple(parts[place] for place in own), count)
 
 
-def _distinct(owners: NDArray[Any]) -> tuple[list[str], NDArray[np.intp], list[int]] | None:
+def _distinct(owners: NDArray[Any] | None) -> tuple[list[str], NDArray[np.intp], list[int]] | None:
     """The sorted owners, each sample's place among them, and their rows; None if unusable."""
-    if owners.ndim != 1 or not len(owners):
+    if owners is None or owners.ndim != 1 or not len(owners):
         return None
     try:
         values, codes, rows = np.unique(owners, return_inverse=True, return_counts=True)

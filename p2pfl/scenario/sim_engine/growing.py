@@ -18,13 +18,15 @@ from p2pfl.learning.partition import Shard
 from p2pfl.learning.task import Task, build_learner, read_data
 from p2pfl.learning.task.reloading import Reloading
 from p2pfl.ports import Evaluation, Learner
+from p2pfl.scenario.engine.dealing import Dealer
 from p2pfl.scenario.spec import Scenario
 
 
 class GrowingData:
     """Makes the nodes' learners, and scores their models on the present test data."""
 
-    def __init__(self, task: Task, scenario: Scenario, swarm: str) -> None:
+    def __init__(self, task: Task, scenario: Scenario, swarm: str, dealer: Dealer) -> None:
+        self._dealer = dealer
         self._build = partial(build_learner, task, swarm=swarm)
         self._scorer = self._build(seed=0)
         self.layout = self._scorer.layout
@@ -53,9 +55,8 @@ class GrowingData:
     def learner(self, index: int, seed: int) -> Learner:
         """Build the learner of a node, with its part of the data as they are now."""
         place = self._trainers.index(index)
-        return self._build(
-            seed=seed, shard=Shard(place, len(self._trainers), self.partition, self._seed)
-        )
+        shard = Shard(place, len(self._trainers), self.partition, self._seed, self._dealer.places)
+        return self._build(seed=seed, shard=shard)
 
     def follow_test_data(self) -> None:
         """Read the test data again."""

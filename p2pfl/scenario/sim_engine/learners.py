@@ -36,6 +36,7 @@ from p2pfl.learning.task.loading import owners_of
 from p2pfl.learning.user_code import unreceived
 from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Evaluation, Learner, State
+from p2pfl.scenario.engine.dealing import Dealer
 from p2pfl.scenario.engine.epochs import ends_by_epochs
 from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.engine.tables import SimulatedTables, products
@@ -70,6 +71,7 @@ class Learners:
         budgets: of private nodes by index; they outlive crashes and wiped disks.
         initial: (n, d) the models that averaging begins with; None for other tasks.
         may_end: the task's epochs end the run.
+        dealer: gives owners and tables to the nodes of their names.
         has_common_test: nodes score their models on all test data, and not on a part like theirs.
 
     Raises:
@@ -91,6 +93,7 @@ class Learners:
         self._config = scenario.node
         self._faults: set[str] = set()
         self._without_data = scenario.without_data
+        self.dealer = Dealer.of(scenario)
         self.may_end = self.has_common_test = False
         self.has_data = spec.name not in MODELLED
         if spec.name in MODELLED:
@@ -101,6 +104,7 @@ class Learners:
             if self._trains in poison.KINDS or scenario.adversary.definition.reads:
                 raise TaskError(f"{scenario.adversary.attack} is not simulated on tables")
             self._tables = products.TableLearners(scenario)
+            self.dealer = self._tables.dealer
         else:
             self._init_with_data(scenario)
 
@@ -128,7 +132,7 @@ class Learners:
         if task.reload_every_s and (why := GrowingData.obstacle(scenario)):
             self._notes.append(why)
         elif task.reload_every_s:
-            self._growing = GrowingData(task, scenario, swarm)
+            self._growing = GrowingData(task, scenario, swarm, self.dealer)
             if self._growing.partition != spec.split():
                 self._notes.append(NO_CLASSES)
             return
@@ -143,7 +147,9 @@ class Learners:
         samples = len(y) // (2 if is_poisoned else 1)
         partition, count = spec.split(y), nodes - len(self._without_data)
         owners = owners_of(task, partition)
-        self._rows = shards(y[:samples], count, partition, self._seed, owners)
+        places = self.dealer.places(owners)
+        dealt = owners if places is None else places
+        self._rows = shards(y[:samples], count, partition, self._seed, dealt)
         if partition != spec.split():
             self._notes.append(NO_CLASSES)
         if owners is None and callable(task.owners):

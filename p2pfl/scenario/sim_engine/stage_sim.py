@@ -300,11 +300,13 @@ class SimulatedStage(HostStage):
         learners, names, models = self._learners, self._scenario.names, self.models()
         return {
             "notes": [
+                *learners.dealer.notes,
                 *learners.notes(models),
                 *partial_seals(self._final, names),
                 *[COMMON_CHOICE] * self._chose_by_common_test,
             ],
             "models": ByName({names[at]: learners.arrays(at, one) for at, one in models.items()}),
+            "node_data": learners.dealer.node_data,
             "latest_accuracy": self.latest_accuracy(),
             "records_read": self._curious and self._curious.records_read,
             "epsilon": max((budget.spent for budget in learners.budgets.values()), default=None),

@@ -65,7 +65,9 @@ def read_labels(topologies: Iterable[str], nodes: int) -> Labels:
     for text in topologies:
         if text.startswith(EDGES) or is_topology_file(text):
             labels = _labels_of(text, nodes)
-            if labels.indices or labels.notes:
+            # these labels only refer to the numbers of an earlier graph
+            are_known = all(first.indices.find_count(name) is not None for name in labels.indices)
+            if labels.notes or not are_known:
                 return labels
             if not first.indices.counted:
                 first = labels
@@ -83,9 +85,14 @@ def _labels_of(topology: str, nodes: int) -> Labels:
     is_counted = any(vertices == {str(at + first): at for at in range(nodes)} for first in (0, 1))
     indices = {} if is_counted else {v: at for v, at in vertices.items() if not is_reserved(v)}
     uses, unused = Counter(drawn.values()), []
+    # beside labels that are numbers too, the numbers of vertices would mean other nodes
+    has_numbers = any(label.isdecimal() and label != vertex for vertex, label in drawn.items())
     for vertex, at in vertices.items():
-        label = drawn.get(vertex, vertex)
-        if label == vertex or unpadded(label) == unpadded(ours[at]):
+        label = drawn.get(vertex)
+        if label is None or unpadded(label) == unpadded(ours[at]):
+            continue
+        # a label that repeats its vertex adds nothing, unless it is one of those numbers
+        if label == vertex and not (is_counted and has_numbers):
             continue
         if is_reserved(label) or label in indices or uses[label] > 1:
             unused.append(f"{label!r} on {ours[at]}")
@@ -96,8 +103,6 @@ def _labels_of(topology: str, nodes: int) -> Labels:
         "give each device a name of its own that is not of the form n3"
     )
     shown = {ours[at]: printable(name) for name, at in indices.items()}
-    # beside labels that are numbers too, the numbers of vertices would mean other nodes
-    has_numbers = any(label.isdecimal() for label in indices)
     is_from_n0 = not indices and "n0" in map(unpadded, vertices)
     counted = {unpadded(vertex): at for vertex, at in vertices.items()}
     index = NameIndex(indices, counted if is_from_n0 or (is_counted and not has_numbers) else {})

@@ -147,6 +147,9 @@ def match_vertices(
     """
     called = {vertex: labels.get(vertex, vertex) for vertex in in_order}
     found = {vertex: index.find_name(name) for vertex, name in called.items()}
+    by_count = {vertex: index.find_count(name) for vertex, name in called.items()}
+    if set(by_count.values()) == set(range(len(called))):
+        found = by_count
     uses = Counter(found.values())
     matched = {vertex: at for vertex, at in found.items() if at is not None and uses[at] == 1}
     rest = [vertex for vertex in in_order if vertex not in matched]
