@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.generations import GENERATION_MAX, age_of, generation_of, is_behind, steps_of
-from p2pfl.core.parameters import Vector
 from p2pfl.core.results.origin import Origin
 from p2pfl.core.results.provenance import BEST, MEAN, SHARED, Provenance
 from p2pfl.core.results.restoring import INITIAL, private_choice, restored_age, with_last_score
@@ -143,10 +142,14 @@ class Restoring:
         if (model := shared.model) is not None and generation_of(model.age) == before:
             age = age_of(generation, steps_of(model.age))
             provenance = replace(model.provenance, at=model.provenance.at + 1e-3, age=age)
-            shared.model = replace(model, age=age, provenance=provenance)
-            if self._store.is_enabled:
-                writing = self._keeper.results.keep(model.weights, provenance, SHARED)
-                self._spawn(writing, name="shared model")
+            self._share(replace(model, age=age, provenance=provenance))
+
+    def _share(self, model: Checkpoint) -> None:
+        """Make this the model that is served while members are away."""
+        self._keeper.shared.model = model
+        if self._store.is_enabled:
+            writing = self._keeper.results.keep(model.weights, model.provenance, SHARED)
+            self._spawn(writing, name="shared model")
 
     # --- by an operator ---------------------------------------------------------------------------
 
@@ -178,7 +181,8 @@ class Restoring:
         self.origins.own = self.origin.restored(
             node.id, self._keeper.results.today(), is_anew=is_anew
         )
-        state.start_lineage(_writable(chosen.weights), age)
+        state.start_lineage(chosen.weights.copy(), age)
+        self._share_restored(chosen)
         if node.current_run is not None:
             node.current_run.on_restored(chosen.provenance.contributors)
         if is_anew:
@@ -187,6 +191,21 @@ class Restoring:
         node.rest.wake(node.clock())
         self._replacements.tell(replaced.provenance, f"model '{choice}'")
         return Restored(chosen.provenance, replaced.provenance)
+
+    def _share_restored(self, chosen: Checkpoint) -> None:
+        """Serve the restored model until the members have trained on it, as after a restart."""
+        shared, results = self._keeper.shared, self._keeper.results
+        if not chosen.provenance.contributors:
+            shared.model = None
+            shared.contributors.regroup()
+            return
+        provenance = replace(
+            self._keeper.latest().of_model(MEAN),
+            contributors=chosen.provenance.contributors,
+            steps_apart=0,
+            score=chosen.provenance.score,
+        )
+        self._share(results.model(chosen.weights, provenance))
 
     def _highest_generation(self) -> int:
         """A stored seal may be ahead of a node that has yet to catch up."""
@@ -254,8 +273,3 @@ class Restoring:
                 kind = "told" if self.origins.generations.get(member) == own else "pending"
             found[kind].append(peers.peer(member).name)
         return found
-
-
-def _writable(weights: Vector) -> Vector:
-    """The weights of a file may be a read-only view of its bytes."""
-    return weights if weights.flags.writeable and weights.flags.owndata else weights.copy()

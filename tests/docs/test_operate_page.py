@@ -106,14 +106,23 @@ async def test_an_operator_follows_the_page(tmp_path, monkeypatch):
 
         at.give_samples("clara", shift=1)
         await anna.until(lambda now: now["score_fell"])
-        await clara.stop()
-        await anna.stop()
+        assert "confirmed by boris" in await at.type(at.next("p2pfl deny"))
         assert "best" in await at.type(at.next("p2pfl models"))
-        assert "to undo this" in await at.type(at.next("p2pfl restore"))
+        said = await at.type(at.next("p2pfl restore anna best"))
+        assert "taken over by boris" in said
         await at.type("p2pfl export anna restored.npz")
-        assert share_right(here / "restored.npz", MLP(64, 32, 9), CLASSES["clara"]) > 0.7
-        anna = at.start(at.next("p2pfl node task.py"), "anna")
-        await boris.until(lambda now: now["generation"] == 1)
+        # the nodes train on without clara, so its classes fade; but its wrong labels must be gone
+        x, y = digits().test
+        with np.load(here / "restored.npz") as weights:
+            answers = MLP(64, 32, 9).outputs(weights, x).argmax(1)
+        assert np.mean((answers == 6 + (y + 1) % 3)[np.isin(y, CLASSES["clara"])]) < 0.2
+        assert np.mean((answers == y)[y < 6]) > 0.7
+        await clara.stop()
+
+        said = await at.type(at.next("p2pfl restore anna initial"))
+        await boris.until(lambda now: now["generation"] == 2)
+        await at.type(said.partition("to undo this: ")[2].splitlines()[0])
+        await at.type("p2pfl allow clara --at anna")
 
         await anna.until(lambda now: len(alive(now)) == 1)
         assert "6, 7, 8" in await at.type(at.next("p2pfl retire"))

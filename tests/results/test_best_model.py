@@ -413,3 +413,30 @@ def test_a_table_that_grows_keeps_its_alarm_and_its_best(tmp_path):
     status, best = run.play(script)
     assert status["score_fell"] == 1
     assert best.accuracy > 0.85 > 0.6 > status["accuracy"]
+
+
+class SomeClasses(Device):
+    def __init__(self, swarm, folder, name, classes):
+        super().__init__(swarm, folder, name, lambda now: rows(np.isin(TEST_Y, classes)))
+        self.own = np.isin(Y, classes)
+
+    def task(self):
+        return {"model": MLP(64, 10), "train_data": lambda: (X[self.own], Y[self.own])}
+
+
+@virtual
+async def test_the_best_is_a_model_of_all_though_a_lone_one_scores_higher_here(swarm, tmp_path):
+    first = SomeClasses(swarm, tmp_path, "a1", [1, 3, 8, 9]).start()
+    await asyncio.sleep(6)
+    second = SomeClasses(swarm, tmp_path, "b2", [0, 2, 4, 5, 6, 7]).start()
+    await asyncio.sleep(3)
+    await first.stop()
+    assert "had learnt from all its members" in output("restore", first.directory, "best")
+    output("restore", first.directory, list_models(first.directory).models[1].id)
+    first.start()
+    await asyncio.sleep(16)
+    await second.stop()
+    await asyncio.sleep(8)
+    await first.stop()
+    assert not list_models(first.directory).best.provenance.has_drifted
+    assert first.accuracy() > 0.75

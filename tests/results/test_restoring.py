@@ -245,3 +245,20 @@ def test_a_download_does_not_undo_a_restore_that_has_come_since():
         assert generations(a) == [1]
 
     play(story)
+
+
+def test_a_node_that_restores_while_the_others_are_off_serves_that_model_until_they_return():
+    async def story(world, a, b, c, d):
+        await run(world, a, b, seconds=6)
+        await world.stop(b)
+        await asyncio.sleep(1)
+        await a.node.prepare_export()
+        weights = a.disk.choose("shared").saved.weights
+        await restore_at(a, "shared")
+        await asyncio.sleep(4)
+        assert a.node.result().name == "shared"
+        assert a.node.keeper.latest().steps_apart < 100
+        await world.stop(a)
+        assert np.array_equal(a.disk.choose().saved.weights, weights)
+
+    play(story)

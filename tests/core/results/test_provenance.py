@@ -8,9 +8,16 @@ from p2pfl.core.results.provenance import SEALED, Provenance, choose
 
 
 @pytest.mark.parametrize(
-    ("members", "age", "stays"), [("ab", 1100, True), ("abc", 1100, False), ("ab", 2100, False)]
+    ("members", "age", "stays"),
+    [
+        ("ab", 1100, True),
+        ("a", 1100, True),
+        ("abc", 1100, False),
+        ("ac", 1100, False),
+        ("ab", 2100, False),
+    ],
 )
-def test_a_seal_gives_way_to_more_members_or_to_twice_the_training(members, age, stays):
+def test_a_seal_gives_way_to_a_new_member_or_to_twice_the_training(members, age, stays):
     sealed = Provenance(100.0, 1000, {"a": "a", "b": "b"})
     later = Provenance(200.0, age, {name: name for name in members})
     assert (choose(later, later, None, sealed).name == SEALED) == stays

@@ -261,3 +261,24 @@ def test_a_seal_gives_way_to_a_shared_model_of_twice_its_steps(state):
     add_sealed(disk, 2000, "c" * 12)
     disk.add("latest", 4100)
     assert list_models(state).default == "latest"
+
+
+def test_replaced_models_outlast_the_history_and_the_last_one_any_budget(tmp_path):
+    disk = Disk(tmp_path, 12_000)
+    for reason, age in ("replaced", 500), ("history", 600), ("history", 700):
+        disk.add(reason, age, apart=1)
+    for generation in range(1, 5):
+        disk.add("replaced", age_of(generation, 10 - generation), apart=1)
+    assert [steps_of(one.provenance.age) for one in list_models(tmp_path).models] == [6, 9, 500]
+
+
+def test_a_stopped_node_cannot_begin_anew(state):
+    assert "start it, and repeat the command" in refusal("restore", state, "initial")
+
+
+def test_scores_of_unnamed_test_data_are_not_said_to_be_of_other_ones(state):
+    disk, named = Disk(state), Score(0.99, 1.0, 100, test_set=5.0)
+    provenance = Provenance(450.0, 450, BOTH, 0, named)
+    weights = np.zeros(1000, np.float32)
+    disk.models.keep(Checkpoint(weights, None, None, 450, 1, 1, provenance=provenance), "best")
+    assert "other test data" not in output("models", state)
