@@ -185,6 +185,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of sites
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of loops
 	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of epochs
+	$(BIN)/python -m tests.sim.fuzz --seeds $(SEEDS) --jobs 2 --of fleets
 	$(BIN)/python -m tests.sim.seal_fuzz --seeds $(SEEDS) --jobs 2
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 

@@ -13,20 +13,26 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 
-from tests.sim import epochs_fuzz, loop_fuzz, site_fuzz, swarm_fuzz
+from tests.sim import epochs_fuzz, fleet_fuzz, loop_fuzz, site_fuzz, swarm_fuzz
 from tests.sim.mishaps import Result
 
-OWN_WORLDS = {"sites": site_fuzz.play, "loops": loop_fuzz.play, "epochs": epochs_fuzz.play}
+OWN_WORLDS = {
+    "sites": site_fuzz.play,
+    "loops": loop_fuzz.play,
+    "epochs": epochs_fuzz.play,
+    "fleets": fleet_fuzz.play,
+}
 """The fuzzers of what no scenario describes."""
 
 
-def run(kind: str, seed: int) -> tuple[int, str]:
+def run(kind: str, seed: int, *, shrinks: bool = False) -> tuple[int, str]:
     """Run one seed; return it with the report of its failure, which is empty if there was none."""
     logging.disable(logging.WARNING)
     if kind == "swarms":
         result = swarm_fuzz.play(swarm_fuzz.scenario_of(seed))
         return seed, swarm_fuzz.failure_report(seed, result) if result.failures else ""
-    return seed, report(kind, seed, OWN_WORLDS[kind](seed))
+    play = fleet_fuzz.play_shrunk if shrinks else OWN_WORLDS[kind]
+    return seed, report(kind, seed, play(seed))
 
 
 def report(kind: str, seed: int, result: Result) -> str:
@@ -47,7 +53,10 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--from", type=int, default=0, dest="first", help="the first one")
     parser.add_argument("--jobs", type=int, default=1, help="processes that share the work")
     parser.add_argument("--every", type=int, default=100, help="seeds between progress lines")
+    parser.add_argument("--shrink", action="store_true", help="shorten the stories of fleets")
     args = parser.parse_args(argv)
+    if args.shrink and args.of != "fleets":
+        parser.error("--shrink needs --of fleets")
     failed, began = [], time.monotonic()
     for done, (seed, failure) in enumerate(_results(args), start=1):
         if failure:
@@ -63,7 +72,7 @@ def main(argv: list[str] | None = None) -> int:
 
 def _results(args: argparse.Namespace) -> Iterator[tuple[int, str]]:
     seeds = range(args.first, args.first + args.seeds)
-    one = partial(run, args.of)
+    one = partial(run, args.of, shrinks=args.shrink)
     with ProcessPoolExecutor(args.jobs) if args.jobs > 1 else nullcontext() as pool:
         yield from (map(one, seeds) if pool is None else pool.map(one, seeds, chunksize=4))
 

@@ -1,0 +1,385 @@
+"""A search over what operators do: `python -m tests.sim.fuzz --of fleets --seeds 500`.
+
+Devices join, sleep, are split, lose power, and get wiped or restored state directories. Their
+operator retires and denies members, restores models and begins anew, through the code behind those
+commands. A few actions are followed by a calm and the checks of `fleet_checks.py`, several times.
+
+Each seed uses only some kinds of action, which then come often enough to meet each other.
+"""
+
+import asyncio
+from contextlib import suppress
+from copy import copy
+from hashlib import blake2b
+
+import numpy as np
+
+from p2pfl.build import restoring, retiring
+from p2pfl.config import NodeConfig
+from p2pfl.errors import ConfigError
+from p2pfl.lan.storage.restore import restore
+from p2pfl.node.status import describe
+from p2pfl.sim.faults import Conditions
+from p2pfl.sim.host import Presence
+from p2pfl.sim.world import EPOCH_S, World
+from tests.sim.fleet_checks import LOOK_EVERY_S, Checks, Memory, Ruling
+from tests.sim.fleet_models import DEVICES_MAX, LAYOUT, Tracer, UpdateLog, updates_in
+from tests.sim.mishaps import Result, pick
+from tests.sim.state_dirs import as_state_dir
+
+CYCLE_S, CYCLE_STEPS = 1.0, 100
+CONFIG = NodeConfig.model_validate(
+    {
+        "train": {
+            "cycle_min_s": CYCLE_S,
+            "cycle_target_s": CYCLE_S,
+            "steps_max": CYCLE_STEPS,
+            "rest_s": 0,
+        },
+        "gossip": {"codec": "float32", "exchanges_per_cycle": 1},
+    }
+)
+MEETING_S = 120.0
+"""After the last repair, all members have mixed within this."""
+SETTLING_CYCLES = 4
+PAUSES_S = (0.0, 0.0, 0.3, 1.0, 1.0, 3.0, 6.0, 15.0)
+
+OF_DEVICES = ("join", "switch_off", "switch_on", "sleep", "split", "cut_power", "cut_all_power")
+OF_STATE = ("wipe", "wipe_all", "put_back")
+DECISIONS = ("retire", "deny", "allow", "restore", "restore_stopped", "begin_anew")
+CALM = "calm"
+
+
+def plan_of(seed):
+    """Return the actions of a seed, each with the seed of its own choices."""
+    rng = np.random.default_rng([seed, 139])
+    kinds = [
+        pick(rng, ["join", "switch_off"]),
+        pick(rng, OF_STATE + OF_DEVICES),
+        pick(rng, DECISIONS),
+    ]
+    kinds += [kind for kind in (*OF_DEVICES, *OF_STATE, *DECISIONS) if rng.random() < 0.25]
+    plan = [CALM] * (rng.random() < 0.8)
+    for _ in range(8 if seed % 10 == 9 else 3):
+        plan += [*(pick(rng, kinds) for _ in range(rng.integers(1, 5))), CALM]
+    return [(kind, (seed, place)) for place, kind in enumerate(plan)]
+
+
+class Fleet:
+    """The devices of one seed, and their operator; each action is a method."""
+
+    def __init__(self, seed):
+        self.rng = rng = np.random.default_rng([seed, 140])
+        self.story = []
+        self.log = UpdateLog(lambda: self.now)
+        self.checks = Checks(self.log, self._tell)
+        self._name_count = pick(rng, [1, 2, DEVICES_MAX, DEVICES_MAX])
+        has_all_classes = bool(rng.integers(2))
+        self.world = World(
+            seed=seed,
+            names=(),
+            config=CONFIG.model_copy(update={"seal": seed % 4 != 3}),
+            learner=lambda place, _: Tracer(self.log, self.world.hosts[place], has_all_classes),
+            step_s=(),
+            conditions=Conditions(0.005, 0.5, loss_probability=pick(rng, [0, 0, 0.03])),
+            recorder=self.checks,
+        )
+        self._backups = {}
+        self._cuts = []
+
+    @property
+    def now(self):
+        return self.world.loop.now_s
+
+    def play(self, plan):
+        try:
+            self.world.play(lambda: self._script(plan))
+        except Exception as error:  # report it and continue with the next seed
+            self.checks.fail(repr(error))
+        deaths = [f"{name} died: {why}" for name, why in self.world.deaths.items()]
+        events = blake2b(repr((self.checks.events, self.story)).encode(), digest_size=8)
+        return Result((*deaths, *self.checks.failures), events.hexdigest(), tuple(self.story))
+
+    async def _script(self, plan):
+        async with asyncio.TaskGroup() as tasks:
+            watching = tasks.create_task(self._watch())
+            for _ in range(self.rng.integers(2, 5)):
+                await self.join()
+            for kind, seed in [*plan, ("retire_the_absent", 0)]:
+                self.rng = np.random.default_rng(seed)
+                await getattr(self, kind)()
+                if self.checks.failures:
+                    break
+                await asyncio.sleep(pick(self.rng, PAUSES_S))
+            watching.cancel()
+
+    async def _watch(self):
+        while True:
+            await asyncio.sleep(LOOK_EVERY_S)
+            if (
+                self.checks.restoring
+            ):  # or its peers would seem to follow a restore that was not made
+                self.checks.look_at(self.checks.restoring, self.now)
+            for host in self._hosts(Presence.UP):
+                self.checks.look_at(host, self.now)
+
+    def _tell(self, what):
+        self.story.append(f"{self.now:6.1f} s: {what}")
+
+    def _hosts(self, *presences):
+        return [host for host in self.world.hosts if host.presence in presences]
+
+    def _some(self, *presences):
+        """Return one of these hosts in a list, which is empty if there is none."""
+        hosts = self._hosts(*presences)
+        return [pick(self.rng, hosts)] if hosts else []
+
+    def _start(self, host):
+        host.disk.is_torn = False
+        self.world.start(host)
+        self.checks.look_at(host, self.now)
+        self._tell(f"d{host.place} starts as {host.name} ({host.disk.node[:8]})")
+
+    async def _stop(self, host):
+        if host.node is not None:
+            self._tell(f"d{host.place} is stopped")
+            await self.world.stop(host)
+            self._backups.setdefault(host, self._backup(host))
+
+    def _backup(self, host):
+        return host.disk.copy(), copy(self.checks.memory[host].decisions)
+
+    # --- devices ---------------------------------------------------------------------------------
+
+    async def join(self):
+        place = len(self.world.hosts)
+        if place < DEVICES_MAX:
+            step_s = self.rng.uniform(0.5, 1.5) * CYCLE_S / CYCLE_STEPS
+            self._start(self.world.add_host(f"pi{place % self._name_count}", step_s))
+
+    async def switch_off(self):
+        for host in self._some(Presence.UP):
+            await self._stop(host)
+
+    async def switch_on(self):
+        for host in self._some(Presence.DOWN, Presence.PAUSED):
+            self._wake(host)
+
+    def _wake(self, host):
+        if host.node is None:
+            self._start(host)
+        else:
+            self._tell(f"d{host.place} wakes")
+            self.world.resume(host)
+
+    async def sleep(self):
+        for host in self._some(Presence.UP):
+            self._tell(f"d{host.place} sleeps")
+            self.world.sleep(host)
+
+    async def split(self):
+        """Another split replaces the one before. Devices that are yet to join have a side too."""
+        self._mend_network()
+        side = [place for place in range(DEVICES_MAX) if self.rng.random() < 0.4]
+        addresses = [f"10.0.0.{place}:4000" for place in range(DEVICES_MAX)]
+        inside = [addresses[place] for place in side]
+        outside = [address for address in addresses if address not in inside]
+        self._tell(f"the network splits {side} off")
+        self._cuts = self.world.network.links.partition(inside, outside)
+
+    def _mend_network(self):
+        self.world.network.links.repair(*self._cuts)
+        self._cuts = []
+
+    async def cut_power(self):
+        await self._cut_power(self._some(Presence.UP, Presence.PAUSED))
+
+    async def cut_all_power(self):
+        await self._cut_power(self._hosts(Presence.UP))
+
+    async def _cut_power(self, hosts):
+        for host in hosts:
+            self._tell(f"d{host.place} loses power")
+            self.world.kill(host, silently=True)
+            self.checks.on_power_cut(host, self.now)
+        for host in hosts:
+            if self.rng.random() < 0.7:
+                await asyncio.sleep(self.rng.uniform(0.1, 4))
+                self._start(host)
+
+    # --- state directories -----------------------------------------------------------------------
+
+    async def wipe(self):
+        await self._wipe(self._some(Presence.UP, Presence.DOWN))
+
+    async def wipe_all(self):
+        """All begin with new state directories, but for those that are off or asleep."""
+        if self.rng.random() < 0.7:
+            await self.switch_off()
+        await self._wipe(self._hosts(Presence.UP))
+
+    async def _wipe(self, hosts):
+        for host in hosts:
+            await self._stop(host)
+        for host in hosts:
+            self._tell(f"d{host.place} gets a new state directory")
+            self.world.wipe(host)
+            self.checks.memory[host] = Memory()
+            self._start(host)
+
+    async def put_back(self):
+        """A device gets the backup from its first stop, and a new id as docs/operate.md says."""
+        for host in self._some(Presence.UP, Presence.DOWN):
+            await self._stop(host)
+            disk, decisions = self._backups.pop(host, None) or self._backup(host)
+            has_run_since = (disk.node, disk.incarnation) != (host.disk.node, host.disk.incarnation)
+            self._tell(f"d{host.place} gets its backup")
+            self.world.restore(host, disk)
+            if has_run_since:
+                self.world.forget_identity(host)
+            self.checks.memory[host] = Memory(decisions)
+            self._start(host)
+
+    # --- decisions -------------------------------------------------------------------------------
+
+    async def retire(self):
+        if len(self._hosts(Presence.UP)) == len(self.world.hosts):
+            await self.switch_off()
+        for host in self._some(Presence.UP):
+            if absent := self.checks.absent_ids(self._hosts(Presence.UP), describe(host.node)):
+                await self._retire(host, pick(self.rng, absent))
+
+    async def _retire(self, host, node):
+        began = self.now
+        try:
+            await retiring.retire(host.node, node[:8], is_study=False)
+        except ConfigError as error:
+            self._tell(f"d{host.place} does not retire {node[:8]}: {error}")
+        else:
+            self._tell(f"d{host.place} retires {node[:8]}")
+            self.checks.on_ruling(host, Ruling("retired", node, True, began))
+
+    async def deny(self):
+        for host in self._some(Presence.UP):
+            await self._rule_on(host, pick(self.rng, self.world.hosts).disk.node, retiring.deny)
+
+    async def allow(self):
+        for host in self._some(Presence.UP):
+            if denied := sorted(self._denied()):
+                await self._rule_on(host, pick(self.rng, denied), retiring.allow)
+
+    async def _rule_on(self, host, node, command):
+        await asyncio.sleep(1)  # of two commands within a second, the one that allows wins
+        began = self.now
+        try:
+            await command(host.node, node[:8], is_study=False)
+        except ConfigError as error:
+            self._tell(f"d{host.place} refuses to {command.__name__} {node[:8]}: {error}")
+        else:
+            self._tell(f"d{host.place} was told at {began:.1f} s to {command.__name__} {node[:8]}")
+            self.checks.on_ruling(host, Ruling("denied", node, command is retiring.deny, began))
+
+    def _denied(self):
+        """Return the ids that any running node denies."""
+        records = [host.node.keeper.shared.record for host in self._hosts(Presence.UP)]
+        return {
+            node for one in records for node, denial in one.denials.items() if not denial.is_lifted
+        }
+
+    async def restore(self):
+        for host in self._some(Presence.UP):
+            await self._restore(host, self._some_model(host))
+
+    async def begin_anew(self):
+        for host in self._some(Presence.UP):
+            await self._restore(host, "initial")
+
+    async def _restore(self, host, choice):
+        self.checks.look_at(host, self.now)
+        self.checks.restoring = host
+        self._tell(f"d{host.place} is told to restore '{choice}'")
+        try:
+            await restoring.restore(host.node, choice, is_study=False)
+        except ConfigError as error:
+            self._tell(f"d{host.place} refuses: {error}")
+        else:
+            self.checks.look_at(host, self.now)
+            if self.checks.restoring:
+                self.checks.fail(f"d{host.place} has not replaced its model")
+        self.checks.restoring = None
+
+    async def restore_stopped(self):
+        for host in self._some(Presence.UP, Presence.DOWN):
+            await self._stop(host)
+            if (saved := host.disk.load()) is not None:
+                choice = self._some_model(host)
+                with as_state_dir(host.disk, LAYOUT, CONFIG.swarm, EPOCH_S + self.now) as path:
+                    restore(path, choice)
+                self._on_restore(host, choice, host.disk.load().weights, saved.weights)
+            self._start(host)
+
+    def _some_model(self, host):
+        listing = host.disk.listing()
+        return pick(self.rng, ["latest", *listing.named(), *(model.id for model in listing.models)])
+
+    def _on_restore(self, host, choice, chosen, replaced):
+        chosen, replaced = updates_in(chosen), updates_in(replaced)
+        old, new = self.log.text(replaced), self.log.text(chosen)
+        self._tell(f"d{host.place} restores '{choice}', {new}, in place of {old}")
+        self.checks.on_restore(host, chosen, replaced, self.now)
+
+    # --- calm ------------------------------------------------------------------------------------
+
+    async def calm(self):
+        """All is repaired, but some devices stay off or asleep."""
+        self._mend_network()
+        for host in self._hosts(Presence.DOWN, Presence.PAUSED):
+            if self.rng.random() < 0.35 or not self._hosts(Presence.UP):
+                self._wake(host)
+        self._tell("calm")
+        await self._meet()
+        for _ in range(SETTLING_CYCLES):
+            await asyncio.sleep(CYCLE_S)
+            for host in self._members():
+                self.checks.look_at_seal(host)
+        await self._meet()
+        if not self.checks.failures:
+            await self.checks.after_calm(self._members(), self.now)
+
+    def _members(self):
+        denied = self._denied()
+        return [host for host in self._hosts(Presence.UP) if host.disk.node not in denied]
+
+    async def _meet(self):
+        since, checks = self.now, self.checks
+        with suppress(TimeoutError):
+            async with asyncio.timeout(MEETING_S):
+                while not (checks.failures or checks.have_met(self._members(), since)):  # noqa: ASYNC110
+                    await asyncio.sleep(CYCLE_S / 2)
+                return
+        self.checks.fail("the members do not train one model")
+
+    async def retire_the_absent(self):
+        """In the end nobody is waited for, so that every export must cover all members."""
+        members, told = self._members(), len(self.story)
+        for host in members:
+            for node in self.checks.absent_ids(members, describe(host.node)):
+                if node in host.node.keeper.shared.record.known:
+                    await self._retire(host, node)
+        if len(self.story) > told:
+            await self.calm()
+
+
+def play(seed):
+    return Fleet(seed).play(plan_of(seed))
+
+
+def play_shrunk(seed):
+    """Leave out each action without which the seed still fails; that takes a run for each."""
+    plan = plan_of(seed)
+    result = Fleet(seed).play(plan)
+    for action in reversed(plan[:-1]) if result.failures else ():
+        shorter = [one for one in plan if one != action]
+        if (found := Fleet(seed).play(shorter)).failures:
+            plan, result = shorter, found
+    return result

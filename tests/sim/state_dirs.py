@@ -1,0 +1,40 @@
+"""Lends a simulated disk to the commands that work on a real state directory."""
+
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+from p2pfl.core.results.provenance import LATEST
+from p2pfl.lan.storage.checkpoint_file import Checkpoints, read
+from p2pfl.lan.storage.kept_models import ModelDirectory, list_models
+from p2pfl.sim.disk import File
+from p2pfl.sim.isolation import outside
+
+
+@contextmanager
+def as_state_dir(disk, layout, swarm, unix_s):
+    """Yield a directory with the disk's models, and take back those that it then holds."""
+    with (
+        outside(),
+        TemporaryDirectory() as folder,
+        patch("time.time", lambda: unix_s),
+        patch("os.fsync"),  # the files are read back at once
+    ):
+        path = Path(folder)
+        checkpoints = Checkpoints(
+            path, layout, swarm=swarm, node=disk.node, incarnation=disk.incarnation
+        )
+        files = ModelDirectory(path, checkpoints)
+        if (saved := disk.load()) is not None:
+            files.save(saved)
+        for model in disk.models.values():
+            files.write(model.saved, model.reason)
+        yield path
+        disk.models = {}
+        for listed in list_models(path).models:
+            saved = read(Path(listed.path)).saved
+            if listed.reason == LATEST:
+                disk.save(saved, layout)
+            else:
+                disk.keep(File(saved, layout, listed.reason))
