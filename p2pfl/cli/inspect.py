@@ -243,6 +243,7 @@ def format_status(status: Mapping[str, Any]) -> str:
 
 
 def _lines(status: Mapping[str, Any]) -> Iterator[str]:
+    from p2pfl.cli.member_table import member_lines, share_text
     from p2pfl.dashboard.wording import result_text, run_line
     from p2pfl.lan.credentials.keys import group_digits
 
@@ -278,7 +279,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
             f"({status['cycle_steps']} steps, {status['cycle_s']:.2f} s)"
         )
     if status.get("weighting") and status["members"]:
-        own = _share(status)
+        own = share_text(status)
         yield f"weighting  {status['weighting']['text']}{own and f'; this node has {own}'}"
     yield (
         f"exchanges  initiated {_counts(initiated)}; answered {_counts(answered)}; "
@@ -293,19 +294,14 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         if member.get("link"):
             yield f"link       to {member.get('name') or member['node'][:8]}: {member['link']}"
     yield from (f"absence    {one['text']}" for one in status.get("kept_classes", ()))
-    for node, name in status.get("retired", {}).items():
-        yield f"retired    {name} ({node[:8]})"
+    if status.get("replaced"):
+        yield f"replaced   {status['replaced']['text']}"
     yield from (f"warning    {sentence}" for sentence in status.get("warnings", ()))
     yield from (f"throttled  {sentence}" for sentence in status.get("throttled", ()))
     if status.get("energy_j") is not None:
         yield f"energy     {status['energy_j']:,.0f} J by this whole machine"
-    if status["members"]:
-        yield ""
-        rows = [_member(member, status["neighbours"]) for member in status["members"]]
-        if any(shares := [_share(member) for member in status["members"]]):
-            rows = [row | {"share": share} for row, share in zip(rows, shares, strict=True)]
-        yield from table_lines(rows)
-        yield from _training_lines(status)
+    yield from member_lines(status)
+    yield from _training_lines(status)
     others = list(status["incompatible"].items())
     yield from (f"left out   {address}: {why}" for address, why in others[-_MAX_INCOMPATIBLE:])
     if len(others) > _MAX_INCOMPATIBLE:
@@ -334,27 +330,6 @@ def _training_lines(status: Mapping[str, Any]) -> Iterator[str]:
                 for one in (status, *others)
             ]
         )
-
-
-def _member(member: Mapping[str, Any], neighbours: Sequence[str]) -> dict[str, str]:
-    return {
-        "member": f"{member.get('name') or '?'} ({member['node'][:8]})",
-        "address": (member["addresses"] or ["?"])[0],
-        "status": ", ".join(
-            filter(None, (member["status"], member.get("stall"), member.get("reach")))
-        ),
-        "own steps": f"{member['own_steps']:,}",
-        "heard": f"{member['heard_ago_s']:.1f} s ago",
-        "neighbour": "yes" if member["node"] in neighbours else "",
-    }
-
-
-def _share(member: Mapping[str, Any]) -> str:
-    intended, actual = member.get("intended_share"), member.get("actual_share")
-    if intended is None:
-        return ""
-    counts = "" if actual is None else f" (counts {100 * actual:.0f} %)"
-    return f"{100 * intended:.3g} %{counts}"
 
 
 def _counts(counts: Mapping[str, int]) -> str:

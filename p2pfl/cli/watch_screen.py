@@ -42,6 +42,8 @@ _COLOURS = {
     "throttled": "cyan",
     "suspect": "bold yellow",
     "dead": "bold red",
+    "absent": "red",
+    "denied": "magenta",
 }
 
 _CSS = """
@@ -141,10 +143,14 @@ class Nodes(DataTable[Text]):
             self.clear(columns=True)
             self.add_columns(*map(Text, titles))
         self.clear()
-        state = [field.key for field in view.fields].index("state")
+        keys = [field.key for field in view.fields]
+        state = keys.index("state")
+        alarm = keys.index("alarm") if "alarm" in keys else None
         for node, row in texts.items():
             cells = [Text(text) for text in row]
             cells[state].stylize(_COLOURS.get(row[state], "dim"))
+            if alarm is not None and row[alarm] not in ("none", "-"):
+                cells[alarm].stylize("bold red")
             self.add_row(*cells, key=node)
         if selected is not None and selected in texts:
             self.move_cursor(row=list(texts).index(selected), scroll=False)

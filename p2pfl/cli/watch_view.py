@@ -17,6 +17,7 @@ from rich.cells import cell_len, set_cell_size
 
 from p2pfl.dashboard.view import (
     FORMAT,
+    FORMER,
     HEARD_OF,
     LEFT,
     SWARM,
@@ -52,7 +53,7 @@ class View:
         counts: `6 nodes: 4 training, 1 suspect, 1 dead, and 12 only heard of`.
         figures, traffic: of the whole swarm, and of the source node, each in a line.
         progress: how the run stands and its result, as far as the node tells.
-        notices: the source node's warnings and reasons for throttling.
+        notices: the source node's warnings, reasons for throttling, and replaced model.
         events, exchanges: time and sentence of each, the newest first.
         accuracy: time and accuracy of each point, by the id of the node.
         overall: time, mean accuracy, that of the worst tenth, and consensus distance of each point.
@@ -85,7 +86,7 @@ class View:
             for one, name in zip(nodes, names, strict=True)
         }
         self.states = {one["node"]: printable(one["state"]) for one in nodes}
-        live = [one for one in nodes if one["state"] not in (LEFT, "dead", HEARD_OF)]
+        live = [one for one in nodes if one["state"] not in (LEFT, "dead", HEARD_OF, *FORMER)]
         live.sort(key=lambda one: (one["is_self"], one["heard_ago_s"] or 0.0))
         self.addresses = [str(each) for one in live[:_MAX_FAILOVER] for each in one["addresses"]]
         self._values: dict[str, list[Any]] = {
@@ -104,7 +105,7 @@ class View:
         self.counts += f", and {format_value(heard_of, 'count')} {HEARD_OF}" * bool(heard_of)
         figures, rates = raw["overall"] or {}, raw["rates"]
         # the node counts are in `counts` already
-        self.has_tenths = states.total() >= TENTH_FROM
+        self.has_tenths = states.total() - sum(states[one] for one in FORMER) >= TENTH_FROM
         fields = [one for one in SWARM[2:] if self.has_tenths or one.key != "worst_tenth_accuracy"]
         shown = [(field.title, figures.get(field.key), field.format) for field in fields]
         self.figures = ", ".join(
@@ -122,7 +123,8 @@ class View:
             f"{weights} weights"
         )
         self._incompatible = [f"{address}: {why}" for address, why in raw["incompatible"].items()]
-        self.notices = [printable(text) for text in (*raw["warnings"], *raw["throttled"])]
+        notices = *raw["warnings"], *raw["throttled"], *raw.get("replaced", ())
+        self.notices = [printable(text) for text in notices]
         self.progress = [text for text in (run_line(raw), result_text(raw)) if text]
         self.at = _time(raw["at"])
         self.events = [

@@ -33,6 +33,9 @@ HEARD_OF = "only heard of"
 LEFT = "left"
 """State of a member that shut down gracefully."""
 
+FORMER = ABSENT, GIVEN_UP, RETIRED, DENIED = "absent", "given up", "retired", "denied"
+"""States of a node that is no member now; `results/rules/members.py` has the terms."""
+
 MIN_HEARD_OF = 20
 """Limit on listed `HEARD_OF` members while few members are in direct contact."""
 
@@ -72,6 +75,9 @@ class Field(NamedTuple):
 FIELDS = (
     Field("name", "node", "display name", "text"),
     Field("state", "state", "current activity or membership status", "text"),
+    Field("version", "release", "the release of p2pfl that it runs", "text"),
+    Field("heard_ago_s", "heard", "when this node last heard of it", "ago", ""),
+    Field("alarm", "alarm", "whether its score has fallen, or is at chance", "text"),
     Field("reach", "reach", "how it is reached, if not both ways", "text"),
     Field("accuracy", "accuracy", "of the swarm's model, on the node's test data", "ratio"),
     Field("scored_model", "of", "the model that the node has scored", "text"),
@@ -95,7 +101,6 @@ FIELDS = (
     Field("link", "link", "codec and share of the model that this node sends it, and why", "text"),
     Field("plan_left", "plan left", "what is left of its data plan", "bytes"),
     Field("downloaded", "downloaded", "share of the swarm's model that it has pulled", "ratio"),
-    Field("heard_ago_s", "heard", "when this node last heard of it", "ago", ""),
     Field("told_ago_s", "updated", "age of these figures", "ago", ""),
     Field("remarks", "remarks", "refusals, faults and throttling", "text"),
     Field("incarnation", "incarnation", "how often it was started", "count", ""),
@@ -106,6 +111,8 @@ FIELDS = (
 
 OPTIONAL = frozenset(
     {
+        "version",
+        "alarm",
         "reach",
         "scored_model",
         "own_accuracy",
@@ -187,6 +194,9 @@ def number(value: object) -> float | None:
 
 _FRESH_S = 60.0
 _DENIED_SHOWN = 64
+"""Of those that never were members here, such as the entries of a long deny list."""
+_UNSTATED_RELEASE = "0.15 or older"
+"""Later releases state theirs in every report."""
 _REFUSALS = frozenset(Reason) - {Reason.MALFORMED, Reason.UNREACHABLE}
 """Reasons that are shown as refusals; all others are shown as faults."""
 
@@ -196,10 +206,12 @@ _COPIED = (
 )
 """Status keys that are copied into the view unchanged."""
 
+_OWN_ENTRY = "node", "name", "incarnation", "own_steps", "intended_share", "actual_share"
 _NO_MEMBER: Mapping[str, Any] = {
     "name": None,
     "addresses": [],
     "status": Status.ALIVE,
+    "left": False,
     "is_met": True,
     "incarnation": 0,
     "own_steps": None,
@@ -256,7 +268,7 @@ def view(
     """
     reported = reports(status)
     members = listed(status, reported)
-    shown = _nodes(status, reported, members)
+    shown = node_rows(status, members)
     figures = status.get("overall")
     unused = {key for key in OPTIONAL if all(node.get(key) in (None, "") for node in shown)}
     return {
@@ -267,7 +279,9 @@ def view(
         "fields": [field._asdict() for field in FIELDS if field.key not in unused],
         "nodes": shown,
         # members that were only heard of, besides those in `nodes`
-        "unlisted": len(status["members"]) - len(members),
+        "unlisted": len(
+            {one["node"] for one in status["members"]} - {one["node"] for one in shown}
+        ),
         "links": _links(shown, reported, {peer: now - at for peer, at in exchanged_at.items()}),
         "overall": figures
         and {
@@ -282,53 +296,68 @@ def view(
             *(one["text"] for one in status.get("kept_classes") or ()),
             *(f"{name} is retired" for name in (status.get("retired") or {}).values()),
         ],
+        "replaced": [status["replaced"]["text"]] if status.get("replaced") else [],
         "throttled": list(status.get("throttled") or ()),
     }
 
 
-def _nodes(
-    status: Mapping[str, Any],
-    reported: Mapping[str, Mapping[str, Any]],
-    members: Iterable[Mapping[str, Any]],
+def node_rows(
+    status: Mapping[str, Any], members: Iterable[Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return the rows of this node, the listed members, and denied or banned nodes.
+    """Return the rows of this node, of these members, and of those that are no members now.
 
-    The latter are no longer members, but stay visible with the reason.
+    The status may be of any release, and so lack the newer keys.
     """
-    me = {key: status[key] for key in ("node", "name", "incarnation", "own_steps")}
-    me |= {"addresses": [status["address"]], "heard_ago_s": 0.0}
-    me |= {key: status.get(key) for key in ("intended_share", "actual_share")}
+    reported = reports(status)
+    me = {key: status.get(key) for key in _OWN_ENTRY}
+    me |= {"addresses": [status["address"]] if "address" in status else [], "heard_ago_s": 0.0}
     own = {**status, "throttled": "; ".join(status.get("throttled") or ()), "told_ago_s": 0.0}
-    known = {status["node"], *(member["node"] for member in status["members"])}
+    absent = _absent(status)
+    rows = [_node({**_NO_MEMBER, **me}, own, status)]
+    for member in members:
+        node = member["node"]
+        entry = {**_NO_MEMBER, **member}
+        rows.append(_node(entry, reported.get(node, {}), status, absent.pop(node, None)))
+    for node, absence in absent.items():
+        entry = {**_NO_MEMBER, "node": node, "is_met": False, "incarnation": None}
+        rows.append(_node(entry, reported.get(node, {}), status, absence))
+    return rows
+
+
+def _absent(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Return what is known of each node that is no member now, with its `state`, by id."""
+    found = {
+        one["node"]: {**one, "state": GIVEN_UP if one["is_given_up"] else ABSENT}
+        for one in status.get("absent") or ()
+    }
+    for node, name in (status.get("retired") or {}).items():
+        found[node] = {"name": name, **found.get(node, {}), "state": RETIRED}
     equivocators = [node for node, why in status["suspended"].items() if Reason.EQUIVOCATION in why]
-    banned = [node for node in (*status["denied"], *equivocators) if node not in known]
-    return [
-        _node({**_NO_MEMBER, **me}, own, status),
-        *(_node(member, reported.get(member["node"], {}), status) for member in members),
-        *(_node({**_NO_MEMBER, "node": node}, {}, status) for node in banned[:_DENIED_SHOWN]),
-    ]
+    banned = [*status["denied"], *equivocators]
+    strangers = [node for node in banned if node not in found]
+    for node in [*found.keys() & set(banned), *strangers[:_DENIED_SHOWN]]:
+        found[node] = {**found.get(node, {}), "state": DENIED}
+    return found
 
 
 def _node(
-    member: Mapping[str, Any], reported: Mapping[str, Any], status: Mapping[str, Any]
+    member: Mapping[str, Any],
+    reported: Mapping[str, Any],
+    status: Mapping[str, Any],
+    absence: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
-    """Build a node's row from its membership entry and its own report."""
-
+    """Build a node's row from its membership entry, its own report, and its entry of `_absent`."""
+    absence = absence or {}
     values = {field.key: field.value(reported.get(field.key)) for field in FIELDS}
-    node, state = member["node"], member["status"]
-    if not member["is_met"]:
-        state = HEARD_OF
-    elif state == Status.ALIVE:
-        state = values["state"] or "unknown"
-    elif state == Status.DEAD and member["left"]:
-        state = LEFT
+    node = member["node"]
     steps = [count for count in (values["own_steps"], member["own_steps"]) if count is not None]
     throttled = reported.get("throttled")
     data = values | {
         "node": node,
-        "name": member["name"] or values["name"] or None,
+        "name": member["name"] or absence.get("name") or values["name"] or None,
         "is_self": node == status["node"],
-        "state": state,
+        "state": _state(member, values["state"], absence),
+        "version": values["version"] or (_UNSTATED_RELEASE if reported else None),
         "intended_share": number(member.get("intended_share")),
         "actual_share": number(member.get("actual_share")),
         "link": member.get("link", ""),
@@ -338,12 +367,34 @@ def _node(
         "address": next(iter(member["addresses"]), None),
         "own_steps": max(steps, default=None),
         "throttled": throttled if isinstance(throttled, str) else "",
-        "heard_ago_s": member["heard_ago_s"],
+        "heard_ago_s": _heard_ago_s(member, reported, absence),
         "refusals": status["refusals"].get(node, {}),
         "suspended": status["suspended"].get(node),
         "denied": node in status["denied"],
+        "denied_at": absence.get("denied_at"),
     }
     return data | {"remarks": remarks(data)}
+
+
+def _state(member: Mapping[str, Any], reported: object, absence: Mapping[str, Any]) -> object:
+    # "dead" and "left" say more than "absent", for as long as the failure detector remembers
+    if absence and not (absence["state"] == ABSENT and member["is_met"]):
+        return absence["state"]
+    if not member["is_met"]:
+        return HEARD_OF
+    if member["status"] == Status.ALIVE:
+        return reported or "unknown"
+    return LEFT if member["status"] == Status.DEAD and member["left"] else member["status"]
+
+
+def _heard_ago_s(
+    member: Mapping[str, Any], reported: Mapping[str, Any], absence: Mapping[str, Any]
+) -> object:
+    if member["is_met"] or not absence:
+        return member["heard_ago_s"]
+    # a rumour that it is dead is no sign of life, but its last report and its last step are
+    signs = reported.get("told_ago_s"), absence.get("trained_ago_s")
+    return min((ago_s for ago_s in signs if ago_s is not None), default=None)
 
 
 def remarks(node: Mapping[str, Any]) -> str:
@@ -351,7 +402,8 @@ def remarks(node: Mapping[str, Any]) -> str:
     counts: Mapping[str, int] = node["refusals"]
     refused = {why: times for why, times in counts.items() if why in _REFUSALS}
     faults = {why: times for why, times in counts.items() if why not in _REFUSALS}
-    parts = ["denied by this node's owner"] if node["denied"] else []
+    where = f"at {node['denied_at']}" if node.get("denied_at") else "by this node's owner"
+    parts = [f"denied {where}"] if node["denied"] else []
     parts += [f"suspended: {_format_counts(node['suspended'])}"] if node["suspended"] else []
     parts += [f"refused: {_format_counts(refused)}"] if refused else []
     parts += [f"faults: {_format_counts(faults)}"] if faults else []

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.node_state import Denial
+from p2pfl.core.results.node_state import Denial, KnownMember
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import WeightsRider
@@ -160,6 +160,12 @@ class Keeping(Protocol):
 
     def absences_in_gossip(self) -> ClassCounts | None:
         """Return what follows the members' classes; None in a run by epochs or a lockstep."""
+
+    def known_members(self) -> tuple[KnownMember, ...]:
+        """Return the peers that have trained in this run or are denied, also the absent ones."""
+
+    def today(self) -> float:
+        """Return the Unix seconds that their dates compare with."""
 
     def retired(self) -> dict[str, str]:
         """Return the names by id of the members that an operator has retired."""

@@ -1,4 +1,4 @@
-"""The members in a node's status: those it hears from, and those that others vouch for."""
+"""The members in a node's status: those it hears from, those vouched for, and the absent."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ HOST = "cannot call us"
 IDLE, NOT_MIXING = "idle", "not mixing"
 """The states of a connected node that has long added no steps, or whose exchanges all fail."""
 
+_GIVEN_UP_SHOWN = 20
+"""Each replaced device leaves one for good, so only the latest are listed."""
 _CONNECTION_FAULTS = (Outcome.UNREACHABLE, Outcome.TIMEOUT, ANOTHER_NODE)
 
 
@@ -82,6 +84,36 @@ def _vouched(node: Components, found: Indirect, now: float) -> dict[str, Any]:
     if voucher is not None:
         row["heard_ago_s"] = round(now - voucher.last_heard, 3)
     return row
+
+
+def absent(node: Components) -> list[dict[str, Any]]:
+    """One row for each that has trained here or is excluded, and is no member now.
+
+    The failure detector forgets them after an hour and at a restart, and a denied one at once.
+    """
+    if (keeper := node.keeper) is None:
+        return []
+    denials = keeper.denials()
+    decided = keeper.retired() | {peer: denial.name for peer, denial in denials.items()}
+    known = {one.node: one for one in keeper.known_members()}
+    today = keeper.today()
+    found = []
+    for peer in sorted((known.keys() | decided.keys()) - {node.id}):
+        if node.peers.is_member(peer):
+            continue
+        one = known.get(peer)
+        is_excluded = peer in decided or node.trust.is_banned(peer)
+        row = {
+            "node": peer,
+            "name": known[peer].name if peer not in decided else decided[peer],
+            "trained_ago_s": round(max(today - one.date, 0.0), 3) if one and one.date else None,
+            "is_given_up": one is not None and one.is_given_up and not is_excluded,
+            "denied_at": denials[peer].by if peer in denials else None,
+        }
+        found.append(row)
+    given_up = [row for row in found if row["is_given_up"]]
+    given_up.sort(key=lambda row: -known[str(row["node"])].date)
+    return [row for row in found if not row["is_given_up"]] + given_up[:_GIVEN_UP_SHOWN]
 
 
 def refusals(node: Components) -> dict[str, dict[str, int]]:

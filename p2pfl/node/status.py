@@ -31,6 +31,7 @@ _OVERDUE_S, _OVERDUE_CYCLES = 30.0, 10
 """A node that has contributed nothing for both of these does not count as training."""
 _METRICS_BYTES = 1 << 18
 """Of JSON, for each of two models. The commands of p2pfl 0.14 read no status above 1 MiB."""
+_ALARMS = {FALL: "score fell", CHANCE: "at chance"}
 _METRICS_IN_TEXT, _WARNINGS_MAX = 20, 100
 
 
@@ -78,6 +79,18 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     return one_line(f"{text}  and {more:,} more" if more else text)
 
 
+def _alarm(node: Components) -> str | None:
+    """Name the kinds of the warnings about the score; None while the node publishes no score.
+
+    Their sentences stay here, since they have figures and would not fit into a gossiped status.
+    """
+    if node.keeper is None:
+        return None
+    if kinds := node.keeper.public_warnings():
+        return ", ".join(name for kind, name in _ALARMS.items() if kind in kinds)
+    return None if node.progress.evaluation is None else "none"
+
+
 def _first_warnings(warnings: list[str]) -> list[str]:
     """Shorten the list, and its texts, which may quote a user's error or list many members."""
     shown = [text if len(text) <= LINE_MAX else one_line(text) for text in warnings[:_WARNINGS_MAX]]
@@ -104,6 +117,8 @@ def _privacy(node: Components) -> dict[str, Any]:
 FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "name": lambda node: node.config.name,
     "state": state_of,
+    "version": lambda node: p2pfl.__version__,
+    "alarm": _alarm,
     "age": lambda node: steps_of(node.state.age),
     "own_steps": lambda node: node.state.own_steps,
     "cycles": lambda node: node.progress.cycles,
@@ -180,7 +195,6 @@ def describe(node: Components) -> dict[str, Any]:
         "parameters": node.layout.size,
         "label": node.layout.facts.get("label"),
         "classes": node.layout.facts.get("classes", "")[:LINE_MAX] or None,
-        "version": p2pfl.__version__,
         "address": node.transport.address,
         "incarnation": node.incarnation,
         "uptime_s": round(now - node.started_at, 3),
@@ -218,6 +232,7 @@ def describe(node: Components) -> dict[str, Any]:
             }
             for member in member_status.rows(node)
         ],
+        "absent": member_status.absent(node),
         "incompatible": {
             address: other.text for address, other in node.incompatible.others.items()
         },

@@ -110,10 +110,10 @@ async def test_the_table_is_sorted_by_each_column_either_way_and_filtered() -> N
     async with shown(view(0, nodes=[*heard_of(1), *nodes])) as (app, pilot):
         table = app.query_one(Nodes)
         assert names(app) == ["anna", "boris", "chloe", "a-000"]
-        await pilot.press("s", "s", "s", "r")
+        await pilot.press("s", "s", "s", "s", "r")
         assert names(app) == ["chloe", "boris", "anna", "a-000"]
         assert "loss" in str(table.border_title)
-        await pilot.press("S", "S", "S", "S")
+        await pilot.press("S", "S", "S", "S", "S")
         assert "id descending" in str(table.border_title)
         await pilot.click(Nodes, offset=(2, 1))
         assert names(app) == ["anna", "boris", "chloe", "a-000"]

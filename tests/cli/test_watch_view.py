@@ -32,7 +32,7 @@ def test_the_plain_table_shows_the_whole_view() -> None:
     assert text.startswith("swarm 'kitchen'  3 nodes: 1 training, 1 suspect, 1 dead\n")
     for part in (
         "faults: timeout ×12; throttled: rests until 07:00",
-        "chloe  dead      -         0.52  1,020",
+        "chloe  dead      1 s    -         0.52  1,020",
         "2:00:00",
         "denied by this node's owner",
         "accuracy 0.875, loss 0.52, consensus distance 2.5",

@@ -36,7 +36,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
         *("format", "at", "node", "name", "swarm", "is_keyed", "version"),
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
         *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
-        "absences",
+        *("absences", "replaced"),
         *("privacy", "warnings", "fields", "fault_model", "topology", "has_tables"),
         *("label", "classes", "progress", "roster", "weighting"),
         *("run", "trust", "holding", "others"),  # of p2pfl 0.1
@@ -44,7 +44,8 @@ def test_the_view_has_every_key_of_its_format() -> None:
     assert (found["format"], found["at"], found["uptime_s"]) == (1, 1e9 + 100, 98765.432)
     keys = {field["key"] for field in found["fields"]}
     assert set(found["nodes"][0]) == keys | OPTIONAL | {
-        *("is_self", "addresses", "throttled", "holding", "refusals", "suspended", "denied")
+        *("is_self", "addresses", "throttled", "holding", "refusals", "suspended", "denied"),
+        "denied_at",
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])
 
@@ -59,6 +60,26 @@ def test_remarks_list_denials_refusals_faults_and_throttling() -> None:
         BORIS: "denied by this node's owner; refused: distance ×4; faults: timeout",
         CHLOE: "denied by this node's owner; refused: clip ×2",
     }
+
+
+def test_a_member_that_states_no_release_is_an_older_one_if_it_reports_at_all() -> None:
+    found = status(
+        *map(member, (BORIS, CHLOE, DORA)),
+        reports=[report(BORIS), report(CHLOE, version="0.16.0", alarm="score fell")],
+    )
+    rows = [(node["version"], node["alarm"]) for node in shown(found).values()]
+    assert rows[1:] == [("0.15 or older", None), ("0.16.0", "score fell"), (None, None)]
+
+
+def test_a_rumour_of_death_neither_hides_an_absent_member_nor_counts_as_hearing_it() -> None:
+    rumoured = member(BORIS, name=None, is_met=False, status="dead")
+    absent = [
+        {"node": node, "name": node[:2], "trained_ago_s": 7200.0, "is_given_up": node == CHLOE}
+        for node in (BORIS, CHLOE)
+    ]
+    _, *others = shown(status(rumoured, absent=absent)).values()
+    rows = [(node["name"], node["state"], node["heard_ago_s"]) for node in others]
+    assert rows == [("bb", "absent", 7200.0), ("cc", "given up", 7200.0)]
 
 
 def test_unknown_values_are_null() -> None:

@@ -86,7 +86,7 @@ CLAIMS = [
         Packet: is_metered rate_limit
         extension: weighting
         fact: began fault_model signed statistics study task version weighting
-        status: plan_left topology
+        status: plan_left topology version
         """,
     ),
     claim(
@@ -122,7 +122,7 @@ CLAIMS = [
         """
         Measure: name value
         Receipt: loss scores
-        status: accuracy own_accuracy scored_model test
+        status: accuracy alarm own_accuracy scored_model test
         """,
     ),
     claim("number of test rows", "held-out rows", "Receipt: test_rows"),

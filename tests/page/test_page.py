@@ -70,7 +70,10 @@ def test_the_page_of_a_table_compares_each_site_with_itself_alone(browser: Any) 
         node.publish(has_tables=True)
         wait(page, "headline", "together is clearly better at 1 of 1")
         assert page.text_content("#purpose") == "Predicts state"
-        assert texts(page, "#members-body tr") == ["n1training2000.8000.900", "n2training–––"]
+        assert texts(page, "#members-body tr") == [
+            "n1training2000.8000.9001 s ago",
+            "n2training–––1 s ago",
+        ]
         assert "AUC together0.900mean of 1 live model" in page.text_content("#headline")
         result = {"id": "3fa91c0b22de", "sites": ["n1"], "score": "AUC 0.91", "ago_s": 4.0}
         node.publish(progress={"state": "ended", "text": "ended", "members": 1, "result": result})
@@ -89,7 +92,7 @@ def test_the_page_shows_nodes_exchanges_and_unknown_fields(browser: Any) -> None
         assert page.title() == "n1 · 6 nodes · p2pfl"
         assert "digits-at-home" in page.text_content("header")
         assert page.locator("#graph .node").count() == 6
-        assert texts(page, "#nodes-head th")[:4] == ["node", "state", "heat", "accuracy"]
+        assert texts(page, "#nodes-head th")[:4] == ["node", "state", "heat", "heard"]
         assert page.text_content("#nodes-body td:nth-child(3)") == "1,061"
         assert "heat1,061" in page.text_content("#details")
         assert "of another swarm" in page.text_content("#incompatible")

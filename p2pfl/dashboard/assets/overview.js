@@ -4,11 +4,12 @@
 import { byId, el, named, setAttributes, setFacts, setItems, setSentence, setText } from "./dom.js";
 import { confirmedBy, finalOf } from "./ending.js";
 import { counted, isKnown, ofNodes, shortened, write } from "./format.js";
-import { isMet, stateOf } from "./swarm.js";
+import { hasAlarm, isMet, stateOf } from "./swarm.js";
 
 const REPORT_EVERY_S = 5;
 const REPORT_TIMEOUT_MS = 20_000;
 const MEMBERS = 12;
+const FLEET = ["version", "heard_ago_s", "alarm"]; // the fields of the view that follow the scores
 const MAIN_SCORE = { classification: ["AUC", "auc"], regression: ["R²", "r2"] };
 
 // For a node that does not say how its run stands, by its own state.
@@ -148,7 +149,7 @@ export class Overview {
     const scoreOf = (node) => scores.find(({ site }) => site === siteOf(node)?.name);
     const met = [...swarm.nodes.values()].filter(isMet);
     const here = new Set(swarm.there);
-    met.sort((a, b) => here.has(b) - here.has(a) || swarm.nameOf(a.node).localeCompare(swarm.nameOf(b.node), "en", { numeric: true }));
+    met.sort((a, b) => here.has(b) - here.has(a) || hasAlarm(b) - hasAlarm(a) || swarm.nameOf(a.node).localeCompare(swarm.nameOf(b.node), "en", { numeric: true }));
     const columns = [
       ["name", "node", (node) => swarm.nameOf(node.node)],
       ["state", "state", stateOf],
@@ -157,10 +158,13 @@ export class Overview {
     if (scores.length) {
       for (const key of ["alone", "together"]) columns.push([key, key, (node) => write.ratio(scoreOf(node)?.[key])]);
     } else if (!swarm.view.roster) columns.push(["score", "score", (node) => (isKnown(node.accuracy) ? write.ratio(node.accuracy) : node.test || "–")]);
+    for (const field of swarm.view.fields.filter(({ key }) => FLEET.includes(key))) {
+      columns.push([field.key, field.title, (node) => swarm.textOf(node, field) || "–"]);
+    }
     setItems(byId("members-head"), columns, ([key]) => key, ([key, head]) => el("th", { scope: "col", "data-key": key }, head));
     const make = () => el("tr", {}, ...columns.map(([key]) => el("td", { "data-key": key }, named(""))));
     setItems(byId("members-body"), met.slice(0, MEMBERS), ({ node }) => [node, ...columns.map(([key]) => key)].join(), make, (row, node) => {
-      setAttributes(row, { "data-state": stateOf(node) });
+      setAttributes(row, { "data-state": stateOf(node), "data-alarm": hasAlarm(node) });
       row.querySelectorAll("bdi").forEach((cell, at) => setText(cell, columns[at][2](node)));
     });
     const notes = [

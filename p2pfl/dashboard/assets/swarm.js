@@ -16,6 +16,7 @@ const HEARD_OF = "only heard of";
 const circle = (r) => `M${-r} 0A${r} ${r} 0 1 1 ${r} 0A${r} ${r} 0 1 1 ${-r} 0Z`;
 const cross = "M-1-.6L-.6-1L0-.4L.6-1L1-.6L.4 0L1 .6L.6 1L0 .4L-.6 1L-1 .6L-.4 0Z";
 const square = "M-.9-.9H.9V.9H-.9Z";
+const dash = "M-1.2-.4H1.2V.4H-1.2Z";
 
 // What a state means, and the shape that stands for it, about as large as a circle of radius 1.
 export const STATES = {
@@ -34,8 +35,12 @@ export const STATES = {
   downloading: ["pulls the swarm's model", square],
   leaving: ["is shutting down", "M0 1.2L1.2-1H-1.2Z"],
   suspect: ["does not reply; other nodes are probing it", "M0-1.2L1.2 1H-1.2Z"],
-  left: ["shut down gracefully", "M-1.2-.4H1.2V.4H-1.2Z"],
+  left: ["shut down gracefully", dash],
   dead: ["stopped replying and was declared dead", cross],
+  absent: ["has trained in this swarm, and is not here now", cross],
+  "given up": ["has been away for a week, or another device has replaced it", dash],
+  retired: ["has gone for good, as an operator has said", dash],
+  denied: ["is shut out, so nothing is exchanged with it", cross],
   unknown: ["has not reported its status", circle(0.6)],
   [HEARD_OF]: ["is known only from rumours and may not exist", circle(0.6) + circle(0.3)],
   up: ["trains and mixes", circle(1)],
@@ -44,17 +49,20 @@ export const STATES = {
   ended: ["has come to the end of its program or epochs", circle(1)],
   "not there yet": ["was not started yet", circle(0.6) + circle(0.3)],
 };
-const GONE = ["dead", "leaving", "left", "down", "not there yet"];
+const NO_MEMBER = ["given up", "retired", "denied"];
+const GONE = ["dead", "leaving", "left", "down", "not there yet", "absent", ...NO_MEMBER];
 
 export const stateOf = (node) => (Object.hasOwn(STATES, node.state) ? node.state : "unknown");
 
 // Whether the node was in direct contact with this one; otherwise it may be fake.
 export const isMet = (node) => stateOf(node) !== HEARD_OF;
 
+export const hasAlarm = ({ alarm }) => Boolean(alarm) && alarm !== "none";
+
 // A node's own report does not say that it is on a roster, and is out of date once the run has ended.
 function roleOf({ node, name, state }, view) {
   if (state === "no data" && view.roster && [view.node, ...view.roster.sites].includes(node)) return "on the roster";
-  const result = state === HEARD_OF ? null : finalOf(view);
+  const result = [HEARD_OF, ...NO_MEMBER].includes(state) ? null : finalOf(view);
   return result?.sites.includes(name) ? "finished" : state;
 }
 
@@ -90,7 +98,7 @@ export class Swarm {
 
   // Of a handful of nodes, the worst tenth is merely the worst one. A run may have expected a value.
   get has_tenths() {
-    return Boolean(this.run) || this.nodes.size >= TENTH_FROM;
+    return Boolean(this.run) || [...this.nodes.values()].filter(({ state }) => !NO_MEMBER.includes(state)).length >= TENTH_FROM;
   }
 
   // A time in words: of the day, or since a run began.

@@ -2,7 +2,7 @@
 
 import { byId, el, named, setAttributes, setItems, setText } from "./dom.js";
 import { write } from "./format.js";
-import { STATES, isMet, stateOf } from "./swarm.js";
+import { STATES, hasAlarm, isMet, stateOf } from "./swarm.js";
 
 const FIRST = matchMedia("(max-width: 40rem)").matches ? 10 : 25;
 const LAST = "remarks"; // the last column; later fields appear only in a node's details
@@ -53,7 +53,7 @@ export class Table {
     const shown = this.is_whole ? found : found.slice(0, FIRST);
     setItems(byId("nodes-body"), shown, keyOf, makeRow, (row, node) => {
       const is_chosen = node.node === swarm.chosen;
-      setAttributes(row, { "data-state": stateOf(node), class: is_chosen ? "is-chosen" : "" });
+      setAttributes(row, { "data-state": stateOf(node), "data-alarm": hasAlarm(node), class: is_chosen ? "is-chosen" : "" });
       setAttributes(row.querySelector("button"), { "aria-pressed": is_chosen });
       row.querySelectorAll("bdi").forEach((cell, at) => setText(cell, swarm.textOf(node, columns[at])));
     });
