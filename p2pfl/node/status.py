@@ -210,6 +210,7 @@ def describe(node: Components) -> dict[str, Any]:
         "may_have_forgotten": at_risk,
         "kept_classes": node.keeper.kept_classes() if node.keeper else [],
         "retired": node.keeper.retired() if node.keeper else {},
+        "replaced": node.restoring.replaced() if node.restoring else None,
         "rows": node.learner.samples if node.config.tells_samples else None,
         "refused_reload": refusal or None,
         "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],
