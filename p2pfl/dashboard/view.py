@@ -357,7 +357,8 @@ def _node(
         "name": member["name"] or absence.get("name") or values["name"] or None,
         "is_self": node == status["node"],
         "state": _state(member, values["state"], absence),
-        "version": values["version"] or (_UNSTATED_RELEASE if reported else None),
+        # an older node drops that key from all reports, whatever their release
+        "version": values["version"] or (_UNSTATED_RELEASE if "version" in reported else None),
         "intended_share": number(member.get("intended_share")),
         "actual_share": number(member.get("actual_share")),
         "link": member.get("link", ""),

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import sys
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.exchange.step_counts import BREAK_S, StepCounts
 from p2pfl.core.wire.capabilities import Capability
@@ -23,8 +23,8 @@ log = logging.getLogger(__name__)
 
 _TOO_LITTLE = 0.25
 """A member that counts under this part of its intended share is warned of."""
-_WARN_AFTER_S = 30.0
-"""A cold start or a single stall lowers a member's mean speed for less than this."""
+_WINDOW_S = 15.0
+"""It must do so in two windows of this length in a row."""
 _COMMON_END = (
     Capability.UPDATES
     | Capability.UPDATES_WITH_ALL_ROWS
@@ -33,6 +33,17 @@ _COMMON_END = (
     | Capability.LOCKSTEP
 )
 """A trainer with one of these is in a run by epochs or a lockstep, which sets its steps."""
+
+
+class _Speed(NamedTuple):
+    """The lower and the higher of a member's mean speed and that of the latest window.
+
+    The mean is too high for minutes after a node has begun to wait, and a window may fall between
+    two steps.
+    """
+
+    low: float
+    high: float
 
 
 class Speeds:
@@ -44,7 +55,9 @@ class Speeds:
         self._counts = StepCounts(node.id)
         self._waits = node.config.waits_for_slow and not node.learner.is_loop
         self._waited_at: dict[str, float] = {}
-        self._slow_since: dict[str, float] = {}
+        self._window_began = node.clock()
+        self._window_counts: dict[str, int] = {}
+        self._too_slow: set[str] = set()
         self._warned_of: set[str] = set()
 
     def steps_allowed(self) -> int:
@@ -81,32 +94,40 @@ class Speeds:
         if node.keeper is None and node.status is None:
             return  # a lean simulation cannot afford a counter for each pair of nodes
         self._observe()
-        now = node.clock()
-        speeds = self._counts.speeds()
-        self._slow_since = {one: self._slow_since.get(one, now) for one in self._too_slow(speeds)}
-        lasting = [one for one, since in self._slow_since.items() if now - since >= _WARN_AFTER_S]
+        if node.clock() - self._window_began >= _WINDOW_S:
+            self._judge(self._end_window())
+
+    def _end_window(self) -> dict[str, _Speed]:
+        """Return the speeds of those that have trained since the last call."""
+        now = self._node.clock()
+        before, counts = self._window_counts, self._counts.counts()
+        seconds = now - self._window_began
+        self._window_counts = counts
+        self._window_began = now
+        return {
+            member: _Speed(*sorted((mean, max(counts[member] - before[member], 0) / seconds)))
+            for member, mean in self._counts.speeds().items()
+            if member in before
+        }
+
+    def _judge(self, speeds: Mapping[str, _Speed]) -> None:
+        was_too_slow = self._too_slow
+        self._too_slow = _count_too_little(speeds, weighting.intended(self._node))
         self._warnings = []
+        lasting = self._too_slow & was_too_slow  # a cold start or a single stall passes
         if not lasting:
             return
-        slowest = min(speeds[member] for member in lasting)
-        faster = [one for one, speed in speeds.items() if slowest < _TOO_LITTLE * speed]
-        fast = [one for one in faster if one not in self._slow_since]
+        slowest = min(speeds[member].high for member in lasting)
+        faster = [member for member, speed in speeds.items() if slowest < _TOO_LITTLE * speed.low]
+        fast = [member for member in faster if member not in self._too_slow]
         slow = {member for member in lasting if not self._has_like_data(member, fast)}
         if not slow:
             return
-        self._warnings = [self._warning(slow, fast, max(speeds.values()) / slowest)]
+        ratio = max(speed.low for speed in speeds.values()) / slowest
+        self._warnings = [self._warning(slow, fast, ratio)]
         if not slow <= self._warned_of:
             self._warned_of |= slow
             log.warning("%s", *self._warnings)
-
-    def _too_slow(self, speeds: Mapping[str, float]) -> list[str]:
-        if not speeds:
-            return []
-        intended = weighting.intended(self._node)
-        # where an older member states no rule, the shares are unknown, but speed counts as ever
-        shares = {member: intended.get(member, 1 / len(speeds)) for member in speeds}
-        mean = sum(shares[member] * speeds[member] for member in speeds) / sum(shares.values())
-        return [member for member, speed in speeds.items() if speed < _TOO_LITTLE * mean]
 
     def _observe(self) -> None:
         node = self._node
@@ -151,3 +172,12 @@ class Speeds:
             f"the data of {weighting.names(node, slow)} count under a quarter of their share, "
             f"beside up to {ratio:.0f} times as many steps at {of_fast}; {advice}"
         )
+
+
+def _count_too_little(speeds: Mapping[str, _Speed], intended: Mapping[str, float]) -> set[str]:
+    if not speeds:
+        return set()
+    # where an older member states no rule, the shares are unknown, but speed counts as ever
+    shares = {member: intended.get(member, 1 / len(speeds)) for member in speeds}
+    mean = sum(shares[member] * speeds[member].low for member in speeds) / sum(shares.values())
+    return {member for member, speed in speeds.items() if speed.high < _TOO_LITTLE * mean}

@@ -1,4 +1,4 @@
-"""The status, and so the page and `watch`, has a row for every member, whether it is here or not."""
+"""The status, and so the page and `watch`, has a row for every member, here or not."""
 
 import asyncio
 import re

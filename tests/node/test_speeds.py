@@ -72,6 +72,19 @@ async def test_nodes_that_wait_take_the_steps_of_the_slowest_until_it_leaves(swa
 
 @pytest.mark.slow
 @virtual
+async def test_a_node_that_waits_is_not_called_fast_for_its_steps_before_the_slow_one_came(
+    swarm, caplog
+):
+    fast(swarm, **WAITING)
+    fast(swarm, "b2", **WAITING)
+    await asyncio.sleep(20)
+    slow(swarm)
+    await asyncio.sleep(70)
+    assert "under a quarter" not in caplog.text
+
+
+@pytest.mark.slow
+@virtual
 async def test_waiting_gives_the_intended_shares_also_through_a_host_without_data(swarm):
     start_host(swarm, like=CORNERS[0])
     desktop = start_site(swarm, "a1", Quadratic(CORNERS[0], 0.02), **WAITING)

@@ -113,6 +113,10 @@ class StepCounts:
             if counter.gaps and now - counter.changed_at <= BREAK_S + rest_s
         }
 
+    def counts(self) -> dict[str, int]:
+        """Return the counts of all that are not in a break."""
+        return {member: counter.count for member, counter in self._stepping.items()}
+
     def speeds(self) -> dict[str, float]:
         """Return the steps a second of all that are not in a break."""
         return {member: counter.speed for member, counter in self._stepping.items()}
