@@ -9,7 +9,7 @@ import { hasAlarm, isMet, stateOf } from "./swarm.js";
 const REPORT_EVERY_S = 5;
 const REPORT_TIMEOUT_MS = 20_000;
 const MEMBERS = 12;
-const FLEET = ["version", "heard_ago_s", "alarm"]; // the fields of the view that follow the scores
+const FLEET = ["alarm", "heard_ago_s", "version"]; // fields of the view; a phone shows only the first
 const MAIN_SCORE = { classification: ["AUC", "auc"], regression: ["R²", "r2"] };
 
 // For a node that does not say how its run stands, by its own state.
@@ -158,7 +158,7 @@ export class Overview {
     if (scores.length) {
       for (const key of ["alone", "together"]) columns.push([key, key, (node) => write.ratio(scoreOf(node)?.[key])]);
     } else if (!swarm.view.roster) columns.push(["score", "score", (node) => (isKnown(node.accuracy) ? write.ratio(node.accuracy) : node.test || "–")]);
-    for (const field of swarm.view.fields.filter(({ key }) => FLEET.includes(key))) {
+    for (const field of FLEET.flatMap((wanted) => swarm.view.fields.filter(({ key }) => key === wanted))) {
       columns.push([field.key, field.title, (node) => swarm.textOf(node, field) || "–"]);
     }
     setItems(byId("members-head"), columns, ([key]) => key, ([key, head]) => el("th", { scope: "col", "data-key": key }, head));
