@@ -2,7 +2,8 @@
 
     python benchmarks/harm.py                       60 scripts, in runs by epochs
     python benchmarks/harm.py --mode gossip         the same, against plain gossip
-    python benchmarks/harm.py --mode long           task files that gossip for 600 cycles
+    python benchmarks/harm.py --mode long           task files and loops in long runs of gossip
+    python benchmarks/harm.py --mode long --optimizers momentum adam adamw
     python benchmarks/harm.py --mode absence        task files that lose a member
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
     python benchmarks/harm.py --commit main
@@ -33,7 +34,7 @@ from typing import Any
 import torch
 from _harm.absences import absence, draw_absence
 from _harm.draws import draw
-from _harm.gossip_draws import draw_gossip
+from _harm.gossip_draws import OPTIMIZERS, draw_long
 from _harm.gossip_runs import gossip
 from _harm.scripts import scripts_of
 from _shared.commit import ROOT, Checkout, checked_out
@@ -49,7 +50,7 @@ REMEDIES_OFF = {
     "long": ["train.momentum=0", "train.drift_correction=false"],
     "absence": ["train.keep_classes=false"],
 }
-TASK_FILES = {"long": draw_gossip, "absence": draw_absence}
+TASK_FILES = {"long": draw_long, "absence": draw_absence}
 """The modes that draw task files instead of scripts."""
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 LEARNT = 60
@@ -61,7 +62,7 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     torch.set_flush_denormal(True)
     script, seed = draw(number), 1000 * number + repeat
     if mode == "long":
-        return gossip(draw_gossip(number), seed, keys)
+        return gossip(draw_long(number), seed, keys)
     if mode == "absence":
         return absence(draw_absence(number), seed, keys)
     if mode == "pooled":
@@ -103,7 +104,10 @@ class Search:
     def _drawn(self) -> Iterator[dict[str, Any]]:
         """Yield the first cells of a row for each script that is not dropped."""
         for number in itertools.count(self._options.first):
-            if self._options.mode in TASK_FILES:
+            if self._options.optimizers:
+                if draw_long(number).optimizer in self._options.optimizers:
+                    yield {"script": number}
+            elif self._options.mode in TASK_FILES:
                 yield {"script": number}
             elif (pooled := self.run(number, 0, "pooled")["accuracy"]) >= LEARNT:
                 yield {"script": number, "pooled": pooled}
@@ -155,6 +159,7 @@ def parse() -> argparse.Namespace:
     add("--mode", choices=REMEDIES_OFF, default="epochs")
     add("--first", type=int, default=1000, help="the number of the first script")
     add("--count", type=int, default=60, help="so many scripts that pooled training learns")
+    add("--optimizers", nargs="+", choices=OPTIMIZERS, help="of --mode long; others are skipped")
     add("--repeat-above", type=float, default=2, metavar="POINTS", help="repeat larger losses")
     add("--repeats", type=int, default=3, help="on so many further seeds")
     add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="configure the nodes")
@@ -164,6 +169,8 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if min(options.count, options.repeats, options.first + 1) < 1:
         parser.error("--count and --repeats must be at least 1, and --first at least 0")
+    if options.optimizers and options.mode != "long":
+        parser.error("--optimizers needs --mode long")
     return options
 
 

@@ -1,23 +1,24 @@
-"""Runs a drawn task file in gossip, and scores the models that its nodes serve."""
+"""Runs a drawn task file or loop in gossip, and scores the models that its nodes serve."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cache, partial
-from itertools import pairwise
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
 from _board.adamw import AdamW
-from _harm.gossip_draws import AWAY, GossipDraw
+from _harm.gossip_draws import AWAY, CYCLE_S, CYCLES, GossipDraw
 from _race.course import DEBIAN_DATA
 from _race.work import images
 from _shared.results import Figures, join_options
 
 from p2pfl.learning.numpy_learner import MLP
+from p2pfl.learning.partition import parse_partition, shards
 from p2pfl.scenario.play import play
 from p2pfl.scenario.spec import Scenario
+from p2pfl.sim.host import Presence
 
 _WIDTH = 32
 _TRAIN_ROWS, _TEST_ROWS = 30_000, 1000
@@ -31,35 +32,47 @@ def rows_of(split: str, count: int) -> tuple[np.ndarray, np.ndarray]:
     return x[:count], y[:count]
 
 
-def _torch_parts(draw: GossipDraw, widths: Sequence[int]) -> dict[str, Any]:
-    from torch import nn, optim
-
-    def model() -> nn.Module:
-        layers = [one for pair in pairwise(widths) for one in (nn.Linear(*pair), nn.ReLU())]
-        return nn.Sequential(*layers[:-1])
-
-    make = {
-        "sgd": partial(optim.SGD, fused=True),
-        "momentum": partial(optim.SGD, momentum=0.9, fused=True),
-        "adam": partial(optim.Adam, fused=True),
-        "adamw": partial(optim.AdamW, fused=True),
-        "rmsprop": optim.RMSprop,
-    }[draw.optimizer]
-    return {"model": model, "optimizer": lambda parameters: make(parameters, lr=draw.rate)}
+def _regression(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+    """Return the images without their lower half, and its standardised brightness."""
+    is_shown = np.arange(x.shape[1]) < x.shape[1] // 2
+    brightness = x[:, ~is_shown].mean(axis=1, keepdims=True)
+    return x * is_shown, (brightness - brightness.mean()) / brightness.std()
 
 
 def task_of(draw: GossipDraw) -> SimpleNamespace:
     """Return the names that the task file would define."""
     widths = 196, *[_WIDTH] * draw.depth, 10
-    if draw.framework == "torch":
-        parts = _torch_parts(draw, widths) | {"eval_batch_size": _TEST_ROWS}
+    if draw.framework != "numpy":
+        from _harm.gossip_torch import torch_parts
+
+        parts = torch_parts(draw) | {"eval_batch_size": _TEST_ROWS}
     elif draw.optimizer == "adamw":
         learner = type("DrawnAdamW", (AdamW,), {"rate": draw.rate, "batch_size": draw.batch_size})
         parts = {"model": MLP(*widths), "learner": learner}
     else:
         parts = {"model": MLP(*widths), "learning_rate": draw.rate}
     data = {"train_data": rows_of("train", _TRAIN_ROWS), "test_data": rows_of("t10k", _TEST_ROWS)}
+    if draw.is_regression:
+        data = {name: _regression(x) for name, (x, _) in data.items()}
     return SimpleNamespace(batch_size=draw.batch_size, **data, **parts)
+
+
+def _training_of(draw: GossipDraw, seed: int) -> dict[str, Any]:
+    """Return the keys of the scenario that say what is trained, and for how long."""
+    task, partition = task_of(draw), draw.split
+    labels = rows_of("train", _TRAIN_ROWS)[1]
+    dealt = shards(labels, draw.devices, parse_partition(draw.split), seed)
+    if draw.framework == "loop":
+        from _harm.gossip_torch import loop_of
+
+        program = loop_of(draw, task, dealt, seed)
+        return {"program": program, "duration": {"seconds": draw.cycles * CYCLE_S}}
+    if draw.is_regression:  # its rows are dealt by their classes all the same
+        owners = np.empty(len(labels), np.int64)
+        for device, rows in enumerate(dealt):
+            owners[rows] = device
+        task.owners, partition = lambda: owners, "owners"
+    return {"task": {"name": task, "partition": partition}, "duration": {"cycles": draw.cycles}}
 
 
 def scenario_of(draw: GossipDraw, seed: int, keys: Sequence[str]) -> dict[str, Any]:
@@ -71,12 +84,11 @@ def scenario_of(draw: GossipDraw, seed: int, keys: Sequence[str]) -> dict[str, A
         "nodes": draw.devices,
         "seed": seed,
         "topology": draw.topology,
-        "task": {"name": task_of(draw), "partition": draw.split},
         "node": join_options(keys),
         "compute": {"step_s": draw.step_s, "jitter": draw.jitter, **speeds},
         "churn": {} if draw.churn == "no churn" else churn,
-        "duration": {"cycles": draw.cycles},
-        "measure": {"samples": 50},
+        "measure": {"samples": 50 if draw.cycles >= CYCLES else 25},
+        **_training_of(draw, seed),
     }
 
 
@@ -84,18 +96,21 @@ def gossip(draw: GossipDraw, seed: int, keys: Sequence[str]) -> Figures:
     """Return the served models' accuracy in parts of the run, and their final l2 norm.
 
     "accuracy" is that of the last fifth, and "early accuracy" that of the first. "fall" is how far
-    the last tenth lies below the best one.
+    the last tenth lies below the best one. A regression scores 100 times R², but at least 0.
     """
     trace = play(Scenario(**scenario_of(draw, seed, keys)))
     if trace.deaths:
         raise RuntimeError(f"nodes have exited unexpectedly: {trace.deaths}")
     served = 100 * trace.accuracy[1:]
+    if draw.is_regression:
+        is_scored = trace.presence[1:] == Presence.UP
+        served = np.where(is_scored, np.fmax(100 * (1 - trace.loss[1:]), 0), np.nan)
     served = served[~np.isnan(served).all(axis=1)]  # under churn, all may be away
     tenths = [float(np.nanmean(part)) for part in np.array_split(served, 10)]
-    weights = (np.concatenate([*one.values()], axis=None) for one in trace.models.values())
+    weights = [np.concatenate([*one.values()], axis=None) for one in trace.models.values()]
     return {
         "accuracy": float(np.mean(tenths[-2:])),
         "early accuracy": float(np.mean(tenths[:2])),
         "fall": max(tenths) - tenths[-1],
-        "norm": float(np.mean([np.linalg.norm(one.astype(float)) for one in weights])),
+        "norm": float(np.mean([np.linalg.norm(one.astype(float)) for one in weights] or np.nan)),
     }
