@@ -7,6 +7,7 @@ simulator an in-memory network, a virtual clock and a modelled compute time.
 from __future__ import annotations
 
 import json
+import math
 from asyncio import Future
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
@@ -263,6 +264,8 @@ class Learner(Protocol):
         lends_model: its loop's weights are float32 on the CPU, so a lean node reads them in place.
         is_game: its optimizers have turned out to play against each other, as in a GAN.
         is_plain_sgd: its steps are known to have no momentum of their own.
+        headroom: how many times the rate of its latest steps fits under the ceiling of its
+            optimizer (`core/update/ceiling.py`); infinite if that has none.
         optimizer_name: its class in torch; members compare their rates only if it is the same.
         has_private: the model has values of its own, so equal weights give unequal models.
         cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
@@ -300,6 +303,7 @@ class Learner(Protocol):
     lends_model: bool = False
     is_game: bool = False
     is_plain_sgd: bool = False
+    headroom: float = math.inf
     optimizer_name: str = ""
     has_private: bool = False
     cues: Cues | None = None

@@ -16,6 +16,7 @@ from sklearn.base import is_classifier
 
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
+from p2pfl.core.update.ceiling import adam_headroom, sgd_headroom
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, as_arrays, is_empty
@@ -94,6 +95,7 @@ class SklearnLearner(Learner):
         self.layout = Layout(entries, parts.facts)
         self._initial = self.layout.flatten(self._arrays())
         self._rng = np.random.default_rng(seed)
+        self.headroom = _headroom_of(model)
         if parts.task.is_embedded:
             self.predictor = partial(_predictor, deepcopy(model))
         self.evaluation_steps = None
@@ -229,6 +231,14 @@ class SklearnLearner(Learner):
                     f"{where}: y has class {y.max()}, expected 0 .. {self._classes - 1}"
                 )
         return x.astype(next(iter(self._arrays().values())).dtype), y
+
+
+def _headroom_of(model: Any) -> float:
+    """Return the `Learner.headroom` of a perceptron's solver; linear models take plain steps."""
+    solver = getattr(model, "solver", "")
+    if solver == "adam":
+        return adam_headroom(model.learning_rate_init)
+    return sgd_headroom(model.learning_rate_init, model.momentum) if solver == "sgd" else math.inf
 
 
 def _arrays_of(model: Any) -> dict[str, NDArray[Any]]:

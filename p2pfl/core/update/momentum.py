@@ -243,6 +243,12 @@ class Momentum(Stage):
         """Whether it acts beside a peer; see `choose_rule` for the learners that get none."""
         return self._beta_among(2) > 0
 
+    @property
+    def factor(self) -> float:
+        """By how much it lengthens the steps at present, where gradients agree; else 1."""
+        is_acting = self.estimate.drift is not None and self._unmixed_cycles < UNMIXED_CYCLES
+        return 1 / (1 - self.estimate.beta) if is_acting else 1.0
+
     def ignore_mixes(self, mixes: int) -> None:
         """Count only the mixes after so many."""
         self._mixes, self._unmixed_cycles = mixes, UNMIXED_CYCLES
@@ -265,7 +271,7 @@ class Momentum(Stage):
         return self._unmixed_cycles < UNMIXED_CYCLES
 
     def adjust(self, factors: Factors, swarm: SwarmView) -> None:
-        """Set beta by the size of the swarm."""
+        """Set beta by the size of the swarm, and by the ceiling."""
         factors.beta = self._beta_among(1 + len(swarm.trainers))
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:

@@ -17,6 +17,7 @@ A cycle has K local steps at the learning rate eta:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Protocol
@@ -27,6 +28,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.halves import Estimate, Halves, lent
 from p2pfl.core.update.base import Base, Delta
+from p2pfl.core.update.ceiling import Ceiling
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.momentum import Momentum, MomentumUpdate, OwnSteps, QuasiGlobalMomentum
@@ -48,9 +50,14 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     weighting = "linear" if config.uses_masses else config.weighting
     is_shared, limit = config.shares_schedule, config.limits.max_peers
 
+    ceiling = Ceiling()
+
     def beta_among(members: int) -> float:
-        is_left_out = learner.is_game and not config.is_momentum_set  # a GAN would circle
-        return 0.0 if is_left_out else config.momentum_among(members)
+        if config.is_momentum_set:
+            return config.momentum
+        if learner.is_game:  # a GAN would circle
+            return 0.0
+        return min(config.momentum_among(members), ceiling.beta_max)
 
     return UpdateRule(
         # share: without masses, a node with few samples applies less of its update
@@ -59,6 +66,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         schedule=Schedule(learner.schedule, saved.rates, is_shared=is_shared, limit=limit),
         # beta and m: steps go on in the direction in which the swarm has moved
         momentum=Momentum(estimate, None, beta_among, is_plain_sgd=learner.is_plain_sgd),
+        ceiling=ceiling,
         # c: steps stop doing what mixing keeps undoing
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
@@ -73,12 +81,14 @@ class UpdateRule:
     Attributes:
         schedule: is there even when it is not shared, since it keeps m and c bounded.
         momentum: is there even when it is off, since the correction learns in its pass.
+        ceiling: bounds the momentum's beta, unless the user has set that.
         factors: of the latest update.
     """
 
     data_share: DataShare | None = None
     schedule: Schedule = field(default_factory=Schedule)
     momentum: Momentum
+    ceiling: Ceiling = field(default_factory=Ceiling)
     correction: DriftCorrection | None = None
     shared_moments: SharedMoments | None = None
     factors: Factors = field(default_factory=Factors)
@@ -118,13 +128,20 @@ class UpdateRule:
         self._push = push
         return push
 
-    def on_update(self, steps: int, learning_rate: float, pushed: float | None = None) -> None:
+    def on_update(
+        self,
+        steps: int,
+        learning_rate: float,
+        pushed: float | None = None,
+        headroom: float = math.inf,
+    ) -> None:
         """Record an `Update`, before `scale`; drop an m and c learnt far below its rate."""
         self._pushed = pushed
         if self.schedule.on_update(steps, learning_rate):
             self.momentum.estimate.reset()
             if self.correction is not None:
                 self.correction.reset()
+        self.ceiling.on_update(headroom, self.schedule.own)
 
     def scale(self, delta: Delta, swarm: SwarmView) -> Delta:
         """Let the stages choose `factors`, and return the update scaled by them."""

@@ -48,6 +48,7 @@ from p2pfl.learning.pytorch.loss import Forward, Result, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
 from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, training_bytes
+from p2pfl.learning.pytorch.optimizer_kinds import headroom_of
 from p2pfl.learning.pytorch.optimizer_watch import TorchOptimizerWatch
 from p2pfl.learning.pytorch.second_moments import shared_moments
 from p2pfl.learning.pytorch.tensors import abbreviated
@@ -337,6 +338,7 @@ class TorchLearner(Learner):
                     if self._has_run_dry or (done < steps and not self._heed_cues()):
                         break
             self._peak_rate = max(self._peak_rate, *rates)
+            self.headroom = headroom_of(optimizer.inner, shared)
             optimizer.zero_grad()
             if self.is_lean:  # the delta, and then a copy to evaluate, take the gradients' place
                 trim_heap()

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Container, Mapping
 from typing import Any
 
 import torch
 
+from p2pfl.core.update.ceiling import adam_headroom, sgd_headroom
 from p2pfl.learning.pytorch.optimizer import PlainSGD
 
 _OF_ADAPTIVE = {"betas", "beta1", "beta2", "ns_steps", "use_muon", "etas", "eps"}
@@ -22,6 +24,30 @@ def is_adaptive(optimizer: Any) -> bool | None:
         return True
     plain = PlainSGD, torch.optim.SGD, torch.optim.ASGD, torch.optim.LBFGS
     return False if isinstance(optimizer, plain) else None
+
+
+def headroom_of(optimizer: Any, shared: Container[int]) -> float:
+    """Return the least `Learner.headroom` among the groups that train parameters with these ids."""
+    headroom = math.inf
+    for group in optimizer.param_groups:
+        ours = (one for one in group.get("params", ()) if id(one) in shared)
+        # master weights get their gradients from the program
+        if any(one.requires_grad or one.grad is not None for one in ours):
+            headroom = min(headroom, _group_headroom(group))
+    return headroom
+
+
+def _group_headroom(group: Mapping[str, Any]) -> float:
+    if group.get("lr") is None:  # the optimizer chooses its rate itself
+        return math.inf
+    rate = float(group["lr"])
+    if "betas" in group:  # Adam and its relatives
+        return adam_headroom(rate)
+    if "centered" in group:  # RMSprop
+        return adam_headroom(rate, float(group.get("momentum", 0)))
+    if "dampening" in group:  # SGD
+        return sgd_headroom(rate * (1 - group["dampening"]), float(group.get("momentum", 0)))
+    return math.inf
 
 
 def has_decoupled_decay(optimizer: Any, group: Mapping[str, Any]) -> bool:

@@ -360,6 +360,8 @@ class LoopLearner(Learner):
         self._usual_steps = smoothed(self._usual_steps, self._steps) if self.has_peers else 0.0
         self.schedule.on_update()
         self.is_game = self.contract is not None and self.contract.games.is_game
+        if self.contract is not None:
+            self.headroom = self.contract.headroom()
         rate = self.schedule.rate * self._usual_steps / self._steps
         update: Update | Exception
         if moved is None:

@@ -8,8 +8,10 @@ rest is refused. A usual step costs a look at each shared tensor, and reads none
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -20,6 +22,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.pytorch.copies import MasterWeights, holds_copy, is_schedule_free
 from p2pfl.learning.pytorch.edits import EditWatch
 from p2pfl.learning.pytorch.optimizer import group_rates, mean_rate, parameters_of, unwrapped
+from p2pfl.learning.pytorch.optimizer_kinds import headroom_of
 from p2pfl.learning.pytorch.steps import StepWatch
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.loop.protocol import IDLE_STEPS_MAX
@@ -70,6 +73,7 @@ class Contract:
         self._joined = weights.parameter_ids()  # an earlier optimizer may still hold them
         self._rate = self._stated_rate()
         self._stepped: list[tuple[float, int]] = []
+        self._stepped_optimizers: WeakSet[Any] = WeakSet()
         self._kinds: set[tuple[str, int]] = set()
         self._sizes: set[tuple[str, int]] = set()
         self._steps_since_news = self._unseen_steps = 0
@@ -221,6 +225,15 @@ class Contract:
         """That of the latest step, over the shared values that it has trained; see `mean_rate`."""
         return self._rate if self.has_seen_steps else self._stated_rate()
 
+    def headroom(self) -> float:
+        """Return the `Learner.headroom` of the optimizers that have stepped since the last call.
+
+        Where no step was seen, as in compiled code, those that were given count.
+        """
+        stepped, self._stepped_optimizers = self._stepped_optimizers, WeakSet()
+        found = (headroom_of(one, self._places) for one in stepped or self._given)
+        return min(found, default=math.inf)
+
     def planned_peak(self) -> float:
         """The highest rate as torch's schedulers note it; the present one without a scheduler."""
         peak = self._stated_rate("max_lr", "initial_lr")
@@ -245,6 +258,7 @@ class Contract:
             self._kinds.add(kind)
             self._schedule.begin_anew(f"{name} {kind[1]}")
         self._stepped += rates
+        self._stepped_optimizers.add(optimizer)
 
     def _stated_rate(self, *keys: str) -> float:
         rates = [rate for one in self._given for rate in group_rates(one, self._places, keys)]

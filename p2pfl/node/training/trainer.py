@@ -242,7 +242,7 @@ class Trainer:
     async def _add(self, update: Update, lineage: int) -> None:
         """Add an update to the model as the update rule says (`core/update/rule.py`)."""
         state, rule = self.state, self.state.rule
-        rule.on_update(update.steps, update.learning_rate, update.pushed)
+        rule.on_update(update.steps, update.learning_rate, update.pushed, self.learner.headroom)
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
         if (watch := self._statistics) is not None:
