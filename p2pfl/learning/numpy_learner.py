@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.cycle.cues import Cues, heeding
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import TaskError
@@ -242,6 +244,7 @@ def sgd_steps(
     weights: Floats,
     momentum: Floats | None,
     teacher: Teacher | None = None,
+    goes_on: Callable[[], bool] | None = None,
 ) -> Floats:
     """Local steps of SGD in place: z -= learning_rate * (grad(z) + weight_decay * z + momentum).
 
@@ -253,9 +256,10 @@ def sgd_steps(
         weights: (d,), changed; of n models (n, d).
         momentum: of the same shape, or None.
         teacher: of a single `MLP`.
+        goes_on: is called between two steps, and may change the weights; False ends the steps.
 
     Returns:
-        The losses before each step, (K,) or (K, n). Where none is finite any more, it ends.
+        The losses before the steps taken, (K,) or (K, n). Where none is finite any more, it ends.
     """
     gradient = np.empty_like(weights)
     views, gradient_views = (model.layout.views(flat) for flat in (weights, gradient))
@@ -266,6 +270,8 @@ def sgd_steps(
         gradient_of = partial(_taught_gradient, model, teacher, model.layout.views(teacher.weights))
     with np.errstate(all="ignore"):
         for k, at in enumerate(rows):
+            if k and goes_on is not None and not goes_on():
+                return losses[:k]
             losses[k] = gradient_of(views, train[0][at], train[1][at], gradient_views)
             if not np.isfinite(losses[k]).any():
                 break
@@ -301,6 +307,9 @@ class NumpyLearner(Learner):
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
         self.layout = Layout(self._model.layout.entries, parts.facts)
         self._rng = np.random.default_rng(seed)
+        # a subclass may pass other weights to `step`, and a private cycle is one step
+        if type(self) is NumpyLearner and mechanism is None:
+            self.cues = Cues(self.layout.size, time.thread_time)
         if parts.task.is_embedded:
             self.predictor = partial(_predictor, self._model)
         if is_empty(train):
@@ -362,7 +371,10 @@ class NumpyLearner(Learner):
         if self._mechanism is not None:
             return self._private_steps(self._mechanism, weights, steps)
         z, rows = weights.copy(), self._batches.next(steps)
-        losses = sgd_steps(self._model, self._task, self._train, rows, z, momentum, self._teacher)
+        goes_on = heeding(self.cues, z)
+        losses = sgd_steps(
+            self._model, self._task, self._train, rows, z, momentum, self._teacher, goes_on
+        )
         return checked_update(z - weights, losses, self._task.rate)
 
     def evaluate(self, weights: Vector) -> Evaluation:

@@ -6,6 +6,8 @@ A local step is one call with a minibatch. The estimator keeps its own loss, sol
 from __future__ import annotations
 
 import math
+import time
+from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -14,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import is_classifier
 
+from p2pfl.core.cycle.cues import Cues, Follow
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.core.update.ceiling import adam_headroom, sgd_headroom
@@ -96,6 +99,8 @@ class SklearnLearner(Learner):
         self._initial = self.layout.flatten(self._arrays())
         self._rng = np.random.default_rng(seed)
         self.headroom = _headroom_of(model)
+        if type(self) is SklearnLearner:  # a subclass may pass other weights to `step`
+            self.cues = Cues(self.layout.size, time.thread_time)
         if parts.task.is_embedded:
             self.predictor = partial(_predictor, deepcopy(model))
         self.evaluation_steps = None
@@ -140,7 +145,10 @@ class SklearnLearner(Learner):
         pushes = {} if momentum is None else self.layout.views(momentum)
         with np.errstate(all="ignore"):
             loss, _ = self._predict(x[batches.ravel()], y[batches.ravel()])
-            for rows in batches:
+            for done, rows in enumerate(batches):
+                if done and self.cues is not None and not self.cues.heed(self._move):
+                    steps = done
+                    break
                 try:
                     self._model.partial_fit(x[rows], y[rows])
                 except ValueError as error:
@@ -199,6 +207,14 @@ class SklearnLearner(Learner):
         views = self.layout.views(weights)
         for name, array in self._arrays().items():
             array[...] = views[name]
+
+    def _move(self, follow: Follow, has_changed: Callable[[slice], bool]) -> None:
+        start = 0
+        for array in self._arrays().values():
+            at = slice(start, start + array.size)
+            if has_changed(at):
+                array += follow(at).reshape(array.shape)
+            start = at.stop
 
     def _generated_outputs(self, jitter: float) -> Setting:
         self._load(generated_weights(self.layout, jitter))

@@ -1,8 +1,8 @@
 """A simulated host: its compute device, signer and process.
 
 Computation is real; only its duration is modelled. A result depends only on its inputs, so a job
-can be announced to the learner when it begins (`Batchable`) and computed in a batch at any real
-time before it is due. Operations on hosts are in `world.py`.
+can be announced to the learner when it begins (`Batchable`, `Deferring`) and computed in a batch at
+any real time before it is due. Operations on hosts are in `world.py`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, runtime_checkabl
 
 import numpy as np
 
+from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.events import Event
 from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
 from p2pfl.ports import Executor, Learner, Update, Wrapper
 from p2pfl.sim.disk import Disk
 from p2pfl.sim.loop import HostContext
-from p2pfl.sim.stepwise import take_steps
+from p2pfl.sim.stepwise import Deferring, Timeline, take_steps
 
 if TYPE_CHECKING:
     from p2pfl.sim.network import MemoryTransport
@@ -79,7 +80,7 @@ class Device:
         self.is_off = False
         self._learner = learner
         self._batchable = learner if isinstance(learner, Batchable) else None
-        self._has_cues = getattr(learner, "cues", None) is not None
+        self._cues: Cues | None = getattr(learner, "cues", None)
         self._step_s, self._jitter, self._rng = step_s, jitter, rng
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
@@ -91,7 +92,7 @@ class Device:
         batchable, steps = self._batchable, 0
         if args and args[0] is self._learner:
             _, weights, steps, momentum = args
-            if self._has_cues:
+            if self._cues is not None and self._cues.follow is not None:  # a node's cycle
                 return cast(T, await self._stepwise(function, weights, steps, momentum))
             if batchable is not None:
                 batchable.begin(weights, steps, momentum)
@@ -108,7 +109,13 @@ class Device:
         def step(start: Vector, count: int) -> Update:
             return cast(Update, job(self._learner, start, count, momentum)[0])
 
-        return await take_steps(step, self._learner, weights, steps, self.seconds(1)), 0.0
+        learner, step_s = self._learner, self.seconds(1)
+        if not getattr(learner, "can_defer", False):
+            return await take_steps(step, learner, weights, steps, step_s), 0.0
+        assert learner.cues is not None
+        timeline = Timeline(learner.cues, learner.layout.size, steps, step_s)
+        with cast(Deferring, learner).deferring(timeline, weights, momentum):
+            return step(weights, await timeline.pass_all()), 0.0
 
     def seconds(self, steps: int) -> float:
         """Draw the duration of a job of so many local steps."""

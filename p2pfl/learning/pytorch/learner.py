@@ -392,14 +392,7 @@ class TorchLearner(Learner):
 
     def _heed_cues(self) -> bool:
         """Take in the flows that have arrived; False if the cycle is to end instead."""
-        cues = self.cues
-        if cues is None or cues.follow is None:
-            return True
-        cues.between_steps()
-        if not cues.is_called and (has_changed := cues.take_flows()):
-            with cues.work:
-                self._weights.move(cues.follow, has_changed)
-        return not cues.is_called
+        return self.cues is None or self.cues.heed(self._weights.move)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Measure `weights`, (d,) float32, on the test data; `metrics.py` lists the figures."""

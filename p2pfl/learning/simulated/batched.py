@@ -1,9 +1,10 @@
 """Training thousands of simulated nodes as one batch.
 
-A node begins a job when its training starts in virtual time, and asks for the result when it is
-over. What others began in between is trained together with it, as a stack of models: numpy models
-here, torch modules in `stack.py`. Models that cannot be stacked (with buffers, dropout, an
-optimizer of their own, or more than `LARGE` values) are trained by learners of their own.
+A node asks for the result of its steps when they are over in virtual time. They are trained
+together with those of other nodes (`cycles.py`), or with other jobs that were announced by `begin`,
+as a stack of models: numpy models here, torch modules in `stack.py`. Models that cannot be stacked
+(with buffers, dropout, an optimizer of their own, or more than `LARGE` values) are trained by
+learners of their own.
 
 Which jobs share a batch depends on the order of calls, never on the clock, so the same seed gives
 the same run. A batched learner sees the same samples as a single one with its seed, and takes the
@@ -13,8 +14,9 @@ same steps up to rounding.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from dataclasses import replace
 from itertools import groupby
 from typing import Any, Protocol, cast
@@ -22,6 +24,7 @@ from typing import Any, Protocol, cast
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.parameters import Layout, Vector, chunks, read_only
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
@@ -29,7 +32,8 @@ from p2pfl.learning.data.data import Data, count, subset
 from p2pfl.learning.numpy_learner import MLP, sgd_steps
 from p2pfl.learning.partition import has_classes
 from p2pfl.learning.private.private import Mechanism
-from p2pfl.learning.simulated.jobs import STACK_MAX, STACK_MIN, Job, step_ranges
+from p2pfl.learning.simulated.cycles import Cycle, RunningCycles, Timeline
+from p2pfl.learning.simulated.jobs import STACK_MAX, STACK_MIN, Job, add_flows, step_ranges
 from p2pfl.learning.task import Task, is_module, prepare
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, Arrays, checked_update
@@ -66,6 +70,9 @@ class JobQueue:
         train: does them, in a thread of its own.
         size: jobs of a batch, >= 1.
         initializer: is called first in that thread.
+
+    Attributes:
+        cycles: of the nodes that defer their steps.
     """
 
     def __init__(
@@ -79,6 +86,7 @@ class JobQueue:
         self._waiting: list[Job] = []
         self._done: dict[Job, Future[None]] = {}
         self._thread = ThreadPoolExecutor(1, "training", initializer)
+        self.cycles = RunningCycles(self)
 
     def put(self, job: Job) -> None:
         """Add a job to the next batch."""
@@ -131,7 +139,29 @@ class BatchedLearner(Learner):
         self._teacher: Teacher | None = None
         self._alone: Learner | None = None
         self._seed = seed
+        self._cycle: Cycle | None = None
         self.class_rows, self.use_test = trainer.class_rows(rows), trainer.use_test
+        if trainer.has_cues:
+            self.cues = Cues(self.layout.size, lambda: 0.0)
+
+    @property
+    def can_defer(self) -> bool:
+        """Whether the next cycle's steps can be batched; those with a teacher cannot."""
+        return self._teacher is None
+
+    @contextmanager
+    def deferring(
+        self, timeline: Timeline, weights: Vector, momentum: Vector | None
+    ) -> Iterator[None]:
+        """Within this context, `step` gives the update of the whole timeline, once that is over."""
+        push = np.zeros_like(weights) if momentum is None else momentum.copy()
+        rows = self._rows[self._batches.next(timeline.last)]
+        self._cycle = Cycle(timeline, weights.copy(), push, rows)
+        try:
+            with self._queue.cycles.running(self._cycle):
+                yield
+        finally:
+            self._cycle = None
 
     def keep_classes(self, teacher: Teacher | None) -> None:
         """Follow this teacher from the next step on, outside the batch."""
@@ -162,6 +192,10 @@ class BatchedLearner(Learner):
             LearnerError: loss or weights became non-finite; other learners do not notice.
             TaskError: the user's code raised.
         """
+        if (cycle := self._cycle) is not None:
+            with user_errors("training", self._task.path):
+                self._queue.cycles.finish(cycle)
+            return checked_update(cycle.weights - weights, np.array(cycle.losses), self._task.rate)
         if self._teacher is not None:
             self._alone = self._alone or self._trainer.alone(self._rows, self._seed)
             self._alone.keep_classes(self._teacher)
@@ -189,6 +223,7 @@ class BatchedTrainer:
         layout: names and shapes of the model's arrays.
         train: (x, y), all training samples; x may be changed until the first job begins.
         size: models that are trained at once; 1 if they are not stacked.
+        has_cues: a device's learner has them for this task.
 
     Raises:
         TaskError: as `build_learner`.
@@ -205,6 +240,7 @@ class BatchedTrainer:
         self._single = self._parts.learner(self.train, 0, parts.model)
         self.layout: Layout = self._single.layout
         self._initial = read_only(self._single.initial())
+        self.has_cues = self._single.cues is not None
         self.size = min(default_stack_size(self.layout.size), nodes)
         self._queue: JobQueue | None = None
         self._stack = self._build_stack()
@@ -234,14 +270,16 @@ class BatchedTrainer:
             seed: of its batch order, >= 0.
             rows: (m,) its training samples.
             mechanism: of a private task.
-            needs_cues: a torch module gets the learner of a device, which has them.
+            needs_cues: a torch module gets the learner of a device, even if it could be stacked.
 
         Raises:
             TaskError: there are no rows.
         """
         if len(rows) == 0:
             raise TaskError("rows is empty, a learner needs at least one sample")
-        is_single = self.task.epochs or (needs_cues and self._single.cues is not None)
+        is_single = self.task.epochs or (
+            needs_cues and self.has_cues and is_module(self._parts.model)
+        )
         if self._queue is not None and self._fills_batch(len(rows)) and not is_single:
             return BatchedLearner(self, self._queue, rows, seed)
         return self.alone(rows, seed, mechanism)
@@ -360,10 +398,13 @@ class NumpyStack:
         weights = np.stack([job.weights for job in jobs])
         momentum = np.stack([job.momentum for job in jobs])
         losses = np.empty((len(jobs[0].rows), len(jobs)), np.float32)
+        rows = np.zeros((*losses.shape, _batch(jobs[0])), np.int64)
+        for at, job in enumerate(jobs):
+            rows[: len(job.rows), at] = job.rows
         for begin, end, n in step_ranges(jobs):
-            rows = np.stack([job.rows[begin:end] for job in jobs[:n]], axis=1)
+            add_flows(jobs, weights, begin)
             losses[begin:end, :n] = sgd_steps(
-                self._model, self._task, self._train, rows, weights[:n], momentum[:n]
+                self._model, self._task, self._train, rows[begin:end, :n], weights[:n], momentum[:n]
             )
         for job, ended, lost in zip(jobs, weights, losses.T, strict=True):
             job.ended, job.losses = ended, lost[: len(job.rows)]

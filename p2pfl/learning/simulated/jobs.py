@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 
@@ -23,6 +23,7 @@ class Job:
         weights: (d,) float32 to start from.
         momentum: (d,) float32 that each step subtracts besides the gradient.
         rows: (K, b) training samples of each step.
+        flows: (d,) float32 moves of the weights, by the number of steps before them, 0 .. K - 1.
         ended: (d,) float32 weights, once it is done.
         losses: (K,) float32, once it is done.
     """
@@ -30,16 +31,25 @@ class Job:
     weights: Vector
     momentum: Vector
     rows: NDArray[np.int64]
+    flows: Mapping[int, Vector] = field(default_factory=dict)
     ended: Vector = field(init=False)
     losses: NDArray[np.float32] = field(init=False)
 
 
 def step_ranges(jobs: Sequence[Job]) -> Iterator[tuple[int, int, int]]:
-    """Yield (begin, end, n): ranges of steps during which the first n jobs are running.
+    """Yield (begin, end, n): ranges of steps during which the first n jobs run, and take no flow.
 
     Args:
         jobs: those with most steps first.
     """
     steps = [len(job.rows) for job in jobs]
-    for begin, end in pairwise([0, *sorted(set(steps))]):
+    bounds = {0, *steps}.union(*(job.flows for job in jobs))
+    for begin, end in pairwise(sorted(bounds)):
         yield begin, end, sum(own >= end for own in steps)
+
+
+def add_flows(jobs: Sequence[Job], weights: NDArray[np.float32], steps: int) -> None:
+    """Add the flows that follow so many steps to the jobs' (n, d) weights."""
+    for at, job in enumerate(jobs):
+        if steps in job.flows:
+            weights[at] += job.flows[steps]

@@ -24,7 +24,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.learning.data.loader import tensors_of
-from p2pfl.learning.simulated.jobs import STACK_MIN, Job, step_ranges
+from p2pfl.learning.simulated.jobs import STACK_MIN, Job, add_flows, step_ranges
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.validation import Arrays
 
@@ -66,6 +66,7 @@ class TorchStack:
         momentum = _stacked([job.momentum for job in filled])
         losses = np.empty(rows.shape[:2], np.float32)
         for begin, end, n in step_ranges(jobs):
+            add_flows(jobs, weights, begin)
             size = self._program_size(n)
             given = rows[begin:end, :size], share[:size], weights[:size], momentum[:size]
             with torch.jit.optimized_execution(False):  # type: ignore[attr-defined]

@@ -49,8 +49,8 @@ from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
 
 STEPWISE_NODES = 5
-"""Up to so many nodes run the cycle of a device's torch learner. That rules batches out, without
-which eight nodes with a small model take four times as long."""
+"""Up to so many nodes get the torch learner of a device. That rules batches out, without which
+eight nodes with a small model take four times as long."""
 
 T = TypeVar("T")
 
@@ -149,10 +149,10 @@ class Simulation:
         self.recorder = Recorder(
             scenario.nodes, lambda: self.world.loop.now_ns, log, keeps_partners=scenario.may_end
         )
-        is_stepwise = scenario.nodes <= STEPWISE_NODES
+        are_few = scenario.nodes <= STEPWISE_NODES
         config, create = _node_config(scenario), None
         if not callable(learners):  # loading a model may take threads
-            create = outside()(partial(learners.of_node, needs_cues=is_stepwise))
+            create = outside()(partial(learners.of_node, needs_cues=are_few))
             if learners.may_end:  # as on devices; on a thin line, statuses put the end off
                 config = config.model_copy(update={"seal": True, "status": config.status})
         self.world = World(
@@ -167,7 +167,7 @@ class Simulation:
             signs=scenario.adversary.definition.equivocates,
             is_lean=scenario.lean,
             has_ordered_ids=any(rule.follows_ids for rule in topology_rules(scenario)),
-            is_stepwise=is_stepwise,
+            is_stepwise=True,
         )
         self.world.network.is_keyed = scenario.adversary.keyed
         self.stage: HostStage

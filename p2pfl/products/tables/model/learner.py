@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 import math
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
@@ -20,6 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import TableConfig
+from p2pfl.core.cycle.cues import Cues, heeding
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
@@ -126,6 +128,8 @@ class TableLearner(Learner):
         self._swarm = swarm
         self._noise = 0.5
         self.mechanism = mechanism
+        if mechanism is None:  # a private cycle is one step
+            self.cues = Cues(self.layout.size, time.thread_time)
         self._rng = np.random.default_rng(seed)
         self._batch_rows = batch_size or BATCH_ROWS
         self._use(site.examples(spec))
@@ -221,7 +225,11 @@ class TableLearner(Learner):
         gradient_views = self.layout.views(gradient)
         kept = self._kept_share(views)
         losses = np.empty(steps)
+        goes_on = heeding(self.cues, z)
         for step, batch in enumerate(_batches(examples, rows)):
+            if step and goes_on is not None and not goes_on():
+                losses = losses[:step]
+                break
             losses[step] = self.network.gradient(views, *batch, gradient_views, self._teacher)
             if (norm := math.sqrt(squared(gradient))) > _CLIP_NORM:
                 gradient *= _CLIP_NORM / norm
@@ -231,7 +239,7 @@ class TableLearner(Learner):
             z *= kept
             z -= gradient
         noise = float(np.fmin(2 * losses.mean(), _NOISE_MAX))
-        self._noise += (noise - self._noise) * min(steps / _NOISE_STEPS, 1)
+        self._noise += (noise - self._noise) * min(len(losses) / _NOISE_STEPS, 1)
         return losses
 
     def _private_steps(self, z: Vector, steps: int, mechanism: Mechanism) -> Sum:
