@@ -87,7 +87,7 @@ class GossipDraw(NamedTuple):
 
 
 def draw_gossip(number: int) -> GossipDraw:
-    """Return a perceptron at a careful, constant rate; a choice that stands twice is twice as likely."""
+    """Return a perceptron at a careful rate; a choice that stands twice is twice as likely."""
     rng = np.random.default_rng(number)
 
     def pick(*choices: T) -> T:

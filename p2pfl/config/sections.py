@@ -54,7 +54,8 @@ class TrainConfig(WithAuto):
         ge=0,
         lt=1,
         description="beta of quasi-global momentum, which lengthens steps up to 1 / (1 - beta) "
-        "times; 0 switches it off. auto: 1 - 1 / the nodes that train, from 0.5 to 0.9",
+        "times; 0 switches it off. auto: 1 - 1 / the nodes that train, from 0.5 to 0.9, and "
+        "less at a high rate",
     )
     drift_correction: bool = Field(
         False,

@@ -215,6 +215,7 @@ def describe(node: Components) -> dict[str, Any]:
         "refused_reload": refusal or None,
         "update_rule": [stage for stage in node.mode.update_rule if stage != idle_stage],
         "update_share": state.rule.factors.share,
+        "momentum_factor": round(state.rule.momentum.factor, 2),
         "weighting": weighted,
         "intended_share": shares.get(node.id),
         "actual_share": actual_shares.get(node.id),

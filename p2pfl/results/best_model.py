@@ -287,7 +287,8 @@ class BestModel:
             self._watch = ScoreWatch()
         known = set(self.warnings)
         changes, now, r2 = self._shared.record.changes, self._node.clock(), found.metrics.get("r2")
-        self._watch.record(score, found.chance, age, changes, now, found.narrow_accuracy, r2)
+        narrow, momentum = found.narrow_accuracy, self._node.state.rule.momentum.factor
+        self._watch.record(score, found.chance, age, changes, now, narrow, r2, momentum)
         for kind, text in self.warnings.items():
             if kind not in known:
                 log.warning("%s", text)

@@ -64,6 +64,7 @@ class ScoreWatch:
         self._window: deque[tuple[float, float, float]] = deque()  # time, figure, narrow figure
         self._peak = self._narrow_peak = -math.inf
         self._good_at = 0.0
+        self._momentum = 1.0
         self._fell_at: float | None = None
         self._at_chance_since: float | None = None
 
@@ -126,6 +127,7 @@ class ScoreWatch:
         now: float,
         narrow: float | None = None,
         r2: float | None = None,
+        momentum: float = 1.0,
     ) -> None:
         """Take an evaluation.
 
@@ -134,7 +136,9 @@ class ScoreWatch:
             age: of the model.
             changes: who joined and left, oldest first.
             r2: the share of the targets' variance that a regression explains.
+            momentum: the factor by which the swarm's momentum lengthens the steps.
         """
+        self._momentum = momentum
         window = self._window
         window.append((now, *_figures(score, narrow)))
         while len(window) > _WINDOW_SCORES and now - window[1][0] >= _WINDOW_S:
@@ -174,7 +178,8 @@ class ScoreWatch:
             else:
                 what = f"the accuracy has fallen from {self._peak:.3f} to {level:.3f}"
             who = _suspects(changes, self._good_at, self._fell_at, now)
-            self.warnings[FALL] = f"{what}; {who}; `p2pfl models` lists earlier models"
+            advice = f"`p2pfl models` lists earlier models{self._of_momentum()}"
+            self.warnings[FALL] = f"{what}; {who}; {advice}"
 
     def _judge_chance(
         self, level: float, chance: float, age: int, changes: Iterable[Change], now: float
@@ -191,7 +196,16 @@ class ScoreWatch:
                 f"the accuracy stays at {level:.3f}, and guessing gives {chance:.3f}; "
                 f"{_suspects(changes, since, since + _WINDOW_S, now)}; check that labels and "
                 "preprocessing are those of the other nodes, and the learning rate"
+                f"{self._of_momentum()}"
             )
+
+    def _of_momentum(self) -> str:
+        if self._momentum <= 1:
+            return ""
+        return (
+            f"; the swarm's momentum lengthens steps up to {self._momentum:.2g} times, which "
+            "train.momentum = 0 switches off"
+        )
 
 
 def _figures(score: Score, narrow: float | None) -> tuple[float, float]:

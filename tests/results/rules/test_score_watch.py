@@ -35,3 +35,14 @@ def test_answers_with_other_sites_classes_are_no_fall_unless_they_take_over(late
         score = Score(found.accuracy, found.loss, found.samples)
         watch.record(score, None, now, [], now, found.narrow_accuracy)
     assert words in watch.warnings[FALL] if words else not watch.warnings
+
+
+@pytest.mark.parametrize("factor", [1.0, 3.0])
+def test_a_fall_and_guessing_name_the_key_only_while_the_momentum_acts(factor):
+    watch = ScoreWatch()
+    for now in range(60):
+        score = Score(0.9 if now < 20 else 0.5, 1.0, 200)
+        watch.record(score, 0.5, 1000, [], now, momentum=factor)
+    assert len(watch.warnings) == 2
+    for text in watch.warnings.values():
+        assert ("up to 3 times" in text and "train.momentum = 0" in text) == (factor > 1)
