@@ -61,6 +61,9 @@ class Timeline:
         def end_of_stop() -> asyncio.TimerHandle:
             return self._loop.call_at(self._began + self._stop * self._step_s, _reach, reached)
 
+        self._stop = self.last
+        timer = end_of_stop()
+
         def stop_after_this_step() -> None:
             nonlocal timer
             if (step := self.begun()) < self._stop:
@@ -70,8 +73,6 @@ class Timeline:
             if cues.is_called:
                 self.last = self._stop
 
-        self._stop = self.last
-        timer = end_of_stop()
         if cues.has_news:
             stop_after_this_step()
         cues.on_news = stop_after_this_step

@@ -11,16 +11,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.simulated.jobs import Job
-
-if TYPE_CHECKING:
-    from p2pfl.learning.simulated.batched import JobQueue
 
 FILLED_TO = 16
 """Running cycles fill a batch up to so many jobs; more of them cost more to copy than they save."""
@@ -39,6 +36,16 @@ class Timeline(Protocol):
 
     def begun(self) -> int:
         """Return how many of its steps have begun, which no cue can change any more."""
+
+
+class Queue(Protocol):
+    """Trains jobs in batches; see `JobQueue`."""
+
+    def put(self, job: Job) -> None:
+        """Add a job to the next batch."""
+
+    def wait(self, job: Job) -> None:
+        """Return when the job is done."""
 
 
 @dataclass(slots=True, eq=False)
@@ -71,7 +78,7 @@ class RunningCycles:
         queue: trains their jobs.
     """
 
-    def __init__(self, queue: JobQueue) -> None:
+    def __init__(self, queue: Queue) -> None:
         self._queue = queue
         self._running: dict[Cycle, None] = {}
 
