@@ -312,7 +312,6 @@ NAMES: Mapping[str, Mapping[str, str]] = {
     ),
     "p2pfl.products.tables.reading.folder": _from("product_loader", "is_folder"),
     "p2pfl.products.tables.reading.sources": _from("product_loader", "ENDINGS"),
-    "p2pfl.results.rules.contributors": _from("results.rules.quorum", "QUORUM"),
 }
 """Old names in modules that remain."""
 
@@ -327,7 +326,6 @@ NAMES_OF_0_2 = frozenset(
         "p2pfl.loop.swarm",
         "p2pfl.products.tables.reading.folder",
         "p2pfl.products.tables.reading.sources",
-        "p2pfl.results.rules.contributors",
     ]
 )
 """The modules of `NAMES` whose old names need no notice."""

@@ -104,9 +104,9 @@ class Trust:
 
     def is_blocked(self, peer: str) -> bool:
         """Whether model transfers with a peer are blocked: it is banned or suspended."""
-        return self.is_banned(peer) or (
-            bool(self.reputation) and self.reputation.is_suspended(peer, self.clock())
-        )
+        if not (self.denied or self.reputation):  # the usual case, and every exchange asks
+            return False
+        return self.is_banned(peer) or self.reputation.is_suspended(peer, self.clock())
 
     @property
     def revocation_wait_s(self) -> float:

@@ -165,7 +165,8 @@ class MemberRecord:
         self.here, self.training, advances = self._peers.unsuspected(), set(), []
         self.has_grown = False
         for peer in peers:
-            node, one = peer.node, self.member(peer.node)
+            node = peer.node
+            one = self.known.get(node) or self.member(node)
             is_rumour = peer.name == node[:8]  # which has the id for a name
             if peer.name != one.name and not (is_rumour and one.name):
                 self._rename(node, peer.name)

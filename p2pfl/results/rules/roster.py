@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Site, Unsigned, Why
 from p2pfl.core.wire.capabilities import Capability
+from p2pfl.results.rules.contributors import is_quorum
 from p2pfl.results.rules.namesakes import replaced_members
-from p2pfl.results.rules.quorum import is_quorum
 from p2pfl.results.rules.statement import Statement
 
 
