@@ -220,12 +220,19 @@ def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected)
     assert all(words in note for words, note in zip(expected, row.notes, strict=True))
 
 
-def test_kept_runs_say_that_their_fedavg_had_too_little_churn():
-    sweep = plan_sweep("apart.py", ["churn.mode=on-off", "measure.fedavg=true"])
-    for found, count in [({}, 1), ({"offline_share": 0.3}, 0)]:
-        summary = {"versions": {"p2pfl": "0.15.0"}, "figures": found, "wall_s": 1, "ok": True}
-        (row,) = sweep_table.rows(sweep, {run.id: summary for run in sweep.runs})
-        assert sum("absent nodes train in FedAvg" in note for note in row.notes) == count
+@pytest.mark.parametrize(
+    ("changes", "words"),
+    [
+        (["churn.mode=on-off", "measure.fedavg=true"], "absent nodes train in FedAvg"),
+        (["task.partition=owners"], "named nodes in order"),
+    ],
+)
+def test_runs_of_0_15_are_repeated_if_their_result_was_corrected(tmp_path, changes, words):
+    (tmp_path / "it.toml").write_text("nodes = 2\ntask = 'digits-numpy'\nduration.seconds = 1")
+    run, *_ = plan_sweep(str(tmp_path / "it.toml"), changes).runs
+    old = {"versions": {"p2pfl": "0.15.0"}, "figures": {}, "labels": {"n1": "Rome"}}
+    assert words in outdated(tmp_path, [run], {run.id: old})[run.id]
+    assert not outdated(tmp_path, [run], {run.id: old | {"figures": {"offline_share": None}}})
 
 
 @pytest.mark.parametrize("change", ["preset=ad-psgd", "train.drift_correction=false"])

@@ -340,6 +340,9 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
 
     finished = (run for run in runs if run.id in done)
     reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
+    for run in runs:
+        if run.id in done and not reasons[run.id]:
+            reasons[run.id] = _correction_after_0_15(run.cell.scenario, done[run.id])
     old = [run for run in runs if run.id in done and is_before((0, 15), done[run.id])]
     for run in old:
         if is_before((0, 6), done[run.id]):
@@ -367,6 +370,19 @@ def _correction(scenario: Scenario) -> str:
         "measure.alone": scenario.measure.alone,
     }
     return next((f"0.6 has corrected runs with {what}" for what, used in uses.items() if used), "")
+
+
+def _correction_after_0_15(scenario: Scenario, summary: Summary) -> str:
+    """Say what a run of 0.15 or earlier got wrong; empty if nothing, or if it is of a later one."""
+    if "offline_share" in summary.get("figures", ()):  # it came with the corrections
+        return ""
+    task, churn = scenario.task, scenario.churn
+    if scenario.measure.fedavg and (churn.mode != "none" or churn.events):
+        return "runs up to 0.15 let absent nodes train in FedAvg"
+    has_named_data = task.partition == "owners" or task.split_by or task.tables
+    if has_named_data and "labels" in summary:
+        return "runs up to 0.15 dealt the data to named nodes in order"
+    return ""
 
 
 def version_of(summary: Summary) -> str:

@@ -204,7 +204,6 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             said.append(
                 "runs of 0.14 gossip with the drift correction; a new --out computes them anew"
             )
-        said += _mended_after_0_15(cell, summaries)
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
             said.append(f"its nodes did exactly the same as with {twin}")
@@ -228,20 +227,6 @@ def _had_drift_correction(cell: Cell, summary: Summary) -> bool:
     is_by_default = node.train.is_auto("drift_correction") and node.momentum > 0
     is_by_epochs = "ended_s" in summary and cell.scenario.program is None
     return is_before((0, 15), summary) and is_by_default and not is_by_epochs
-
-
-def _mended_after_0_15(cell: Cell, summaries: Sequence[Summary]) -> list[str]:
-    """Notes on kept runs that lack a later correction, as they lack its figure in the summary."""
-    scenario, task = cell.scenario, cell.scenario.task
-    older = [one for one in summaries if "offline_share" not in one["figures"]]
-    has_churn = scenario.churn.mode != "none" or scenario.churn.events
-    has_named_data = task.partition == "owners" or task.split_by or task.tables
-    faults = []
-    if older and has_churn and scenario.measure.fedavg:
-        faults.append("let absent nodes train in FedAvg")
-    if has_named_data and any("labels" in one for one in older):
-        faults.append("dealt the data to named nodes in order")
-    return [f"runs up to 0.15 {fault}; a new --out computes them anew" for fault in faults]
 
 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:
