@@ -28,12 +28,11 @@ from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
 from p2pfl.lan.topology_files import is_topology_file, load_rule
 from p2pfl.lan.transport.http import HttpTransport
-from p2pfl.learning.partition import OWNERS, Partition
-from p2pfl.learning.task import BUILT_IN, find_task
-from p2pfl.learning.task.loading import owners_of
+from p2pfl.learning.partition import OWNERS
+from p2pfl.learning.task import BUILT_IN
 from p2pfl.learning.task.task_loader import InMemory
 from p2pfl.product_loader import may_be_table
-from p2pfl.scenario.engine.dealing import Dealer
+from p2pfl.scenario.engine.dealing import Dealer, owners_at_start
 from p2pfl.scenario.spec.graphs import topology_text
 from p2pfl.scenario.spec.labels import read_labels, vertex_indices
 from p2pfl.scenario.spec.selectors import ByName, NameIndex
@@ -338,8 +337,7 @@ def _shards(
     if nodes and options.get("partition") == OWNERS and "shard" not in options:
         source = _located(options["task"], beside)
         name = os.fspath(source) if isinstance(source, str | os.PathLike) else InMemory.of(source)
-        task = find_task(name, allow_code=True, seed=options.get("data_seed", 0))
-        owners = owners_of(task, Partition(OWNERS))
+        owners = owners_at_start(name, options.get("data_seed", 0))
     indices = dealer.shards(owners)
     for note in dealer.notes:
         log.warning("live_swarm: %s", note)

@@ -8,7 +8,7 @@ from p2pfl import Scenario
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.engine.caveats import caveats
 from p2pfl.scenario.engine.churn import scenario_step_times
-from p2pfl.scenario.engine.dealing import SEVERAL_OWNERS, Dealer
+from p2pfl.scenario.engine.dealing import LATER_OWNERS, SEVERAL_OWNERS, Dealer, owners_at_start
 from p2pfl.scenario.engine.traces import read_changes
 from p2pfl.scenario.load import topology_rules
 
@@ -71,9 +71,18 @@ def test_real_nodes_take_the_shard_of_their_owner_or_say_that_they_cannot():
     dealer = Dealer.of(scenario(["Rome", "Athens", "Bratislava"]))
     assert dealer.shards(np.array(["Athens", "Bratislava", "Rome"])) == [2, 0, 1]
     assert dealer.shards(np.array(["Rome"])) == [0, 1, 2]
+    assert dealer.notes == [LATER_OWNERS]
     assert dealer.shards(np.array(["Athens", "Bratislava", "Oslo", "Rome"])) == [0, 1, 2]
     assert dealer.notes == [SEVERAL_OWNERS]
     assert dealer.node_data["n1"].parts == ("Athens", "Rome")
+
+
+def test_owners_that_fail_before_data_arrive_keep_no_real_node_from_starting(tmp_path):
+    lines = ["model = train_data = test_data = lambda: None", "owners = lambda: open('to-come')"]
+    (path := tmp_path / "waiting.py").write_text("\n".join(lines))
+    dealer = Dealer.of(scenario(CITIES))
+    assert dealer.shards(owners_at_start(str(path), 0)) == [0, 1, 2]
+    assert dealer.notes == [LATER_OWNERS]
 
 
 @pytest.mark.parametrize(

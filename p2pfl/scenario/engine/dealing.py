@@ -8,14 +8,22 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.errors import TaskError
+from p2pfl.learning.partition import OWNERS, Partition
+from p2pfl.learning.task import find_task
+from p2pfl.learning.task.loading import owners_of
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.matching import match_data
 from p2pfl.scenario.spec.selectors import ByName, NameIndex, names
 from p2pfl.scenario.trace import NodeData
 
-OWNERS = "owners()"
+_SOURCE = "owners()"
+LATER_OWNERS = (
+    f"{_SOURCE}: real nodes match names only at their start, so owners that come later shift the "
+    "data in sorted order; the simulator follows them by name"
+)
 SEVERAL_OWNERS = (
-    f"{OWNERS}: real nodes cannot take several owners each by name, so all were dealt in sorted "
+    f"{_SOURCE}: real nodes cannot take several owners each by name, so all were dealt in sorted "
     "order; give one owner for each node, or use the simulator"
 )
 
@@ -61,7 +69,7 @@ class Dealer:
         if (distinct := _distinct(owners)) is None:
             return None
         parts, codes, rows = distinct
-        return np.searchsorted(self._trainers, self.deal(OWNERS, parts, rows))[codes]
+        return np.searchsorted(self._trainers, self.deal(_SOURCE, parts, rows))[codes]
 
     def shards(self, owners: NDArray[Any] | None) -> list[int]:
         """The index of the shard that each real node has to take to get its owners.
@@ -69,10 +77,12 @@ class Dealer:
         A real node's shard k has the sorted owners k, k + nodes, ..., so only whole shards move.
         """
         in_order = list(range(self._nodes))
-        if (distinct := _distinct(owners)) is None:
+        if owners is None:
             return in_order
-        parts, _, rows = distinct
-        nodes = self.deal(OWNERS, parts, rows)
+        parts, _, rows = _distinct(owners) or ([], None, [])
+        nodes = self.deal(_SOURCE, parts, rows)
+        if self._index and len(parts) < self._nodes:
+            self.notes.append(LATER_OWNERS)
         first = nodes[: self._nodes]
         is_whole = all(node == first[at % self._nodes] for at, node in enumerate(nodes))
         if not is_whole:
@@ -91,6 +101,15 @@ class Dealer:
         for node, own in sorted(places.items()):
             count = sum(rows[place] for place in own) if rows else None
             self.node_data[ours[node]] = NodeData(tuple(parts[place] for place in own), count)
+
+
+def owners_at_start(task: str, seed: int) -> NDArray[Any]:
+    """Run a task's `owners()` for real nodes; none if that fails, as it may before data arrive."""
+    try:
+        owners = owners_of(find_task(task, allow_code=True, seed=seed), Partition(OWNERS))
+    except TaskError:  # the nodes report it if it matters
+        owners = None
+    return np.zeros(0) if owners is None else owners
 
 
 def _distinct(owners: NDArray[Any] | None) -> tuple[list[str], NDArray[np.intp], list[int]] | None:

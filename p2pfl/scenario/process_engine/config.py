@@ -14,11 +14,11 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.data.data import labels
 from p2pfl.learning.partition import OWNERS, Labels
 from p2pfl.learning.task import BUILT_IN, find_task, read_data
-from p2pfl.learning.task.loading import owners_of
 from p2pfl.learning.user_code import unreceived
 from p2pfl.node.config_checks import unused_by
 from p2pfl.node.training.between_cycles import OWN_EVERY
 from p2pfl.scenario.engine.churn import initially_absent
+from p2pfl.scenario.engine.dealing import owners_at_start
 from p2pfl.scenario.engine.epochs import ends_by_epochs
 from p2pfl.scenario.load import common_config, node_settings, topology_rules
 from p2pfl.scenario.process_engine.faulty_transport import HOST
@@ -103,7 +103,7 @@ def task_owners(scenario: Scenario) -> Labels | None:
     spec = scenario.task
     if scenario.program is not None or spec.has_tables or spec.split().rule != OWNERS:
         return None
-    return owners_of(find_task(spec.name, allow_code=True, seed=scenario.seed), spec.split())
+    return owners_at_start(spec.name, scenario.seed)
 
 
 def has_epochs(scenario: Scenario, notes: list[str]) -> bool:

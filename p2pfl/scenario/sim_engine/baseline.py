@@ -26,6 +26,7 @@ from p2pfl.scenario.sim_engine.step_history import StepHistory
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.trace import Floats, Scores, Trace
 from p2pfl.sim.host import Batchable
+from p2pfl.support.units import count_text
 
 STEPS_MAX = 2000
 CENTRAL_LIMIT_S = 120.0
@@ -76,7 +77,8 @@ def _with_central(trace: Trace, clock: Clock) -> Trace:
             ]
             round_steps = measure.fedavg_steps or _steps_per_exchange(trace, nodes)
             name = f"FedProx (mu {measure.fedprox_mu:g})" if measure.fedprox_mu else "FedAvg"
-            how = f"{name}: the same steps, in synchronous rounds of about {round_steps:.0f} steps"
+            length = count_text(round(round_steps), "step")
+            how = f"{name}: the same steps, in synchronous rounds of about {length}"
             rounds = max(math.ceil(history.seconds * history.steps_per_s / round_steps), 1)
             times = np.linspace(0, history.seconds, rounds + 1)
             steps = history.steps_by(times)
