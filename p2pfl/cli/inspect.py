@@ -278,6 +278,8 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
             f"training   {status['state']}: {accuracy}{loss}, cycle {status['cycles']} "
             f"({status['cycle_steps']} steps, {status['cycle_s']:.2f} s)"
         )
+    if (factor := status.get("momentum_factor") or 1) > 1:
+        yield f"momentum   lengthens the steps up to {factor:.3g} times (train.momentum)"
     if status.get("weighting") and status["members"]:
         own = share_text(status)
         yield f"weighting  {status['weighting']['text']}{own and f'; this node has {own}'}"

@@ -143,6 +143,7 @@ SWARM = (
 OWN = (
     Field("uptime_s", "up", "time since this node was started", "seconds"),
     Field("since_cycle_s", "idle", "time since its latest cycle", "seconds", "cycle_age_seconds"),
+    Field("momentum_factor", "momentum", "how many times the momentum lengthens steps", "number"),
     Field("pending", "pending", "exchanges that have not ended", "count", "pending_exchanges"),
     Field("reply_cache_bytes", "reply cache", "replies cached for retries", "bytes"),
     Field("neighbours", "neighbours", "neighbours in the topology", "count"),

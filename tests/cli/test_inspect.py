@@ -97,6 +97,16 @@ def test_status_shows_throttling_and_energy() -> None:
     assert "energy     12,346 J by this whole machine" in lines
 
 
+def test_status_shows_the_momentum_only_while_it_acts() -> None:
+    assert "up to 2.5 times" in format_status(STATUS | {"momentum_factor": 2.5})
+    assert "momentum" not in format_status(STATUS | {"momentum_factor": 1.0})
+
+
+def test_status_says_how_to_get_a_replaced_model_back() -> None:
+    replaced = {"text": "`p2pfl restore laptop 3fa91c` brings it back"}
+    assert f"replaced   {replaced['text']}" in format_status(STATUS | {"replaced": replaced})
+
+
 def test_a_node_that_has_not_trained_yet_has_a_status_too() -> None:
     fresh = {"loss": None, "accuracy": None, "members": [], "incompatible": {}, "refusals": {}}
     fresh |= {"state": "starting", "faults": {}, "suspended": {}, "denied": [], "is_keyed": False}
