@@ -69,7 +69,8 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
             if model == INITIAL
             else f"restored {what}"
         )
-        for line in (*score_lines(restored, replaced), *_next_steps(state_dir, answer)):
+        scores = [] if model == INITIAL else score_lines(restored, replaced)
+        for line in (*scores, *_next_steps(state_dir, answer)):
             echo(line)
         if undo is not None:
             echo(f"to undo this: p2pfl restore {path_text(state_dir)} {undo}")

@@ -3,8 +3,8 @@
 The extension `origin` is read before the weights of its packet are. After any restore it goes with
 all weights. Before, it goes to a peer only until that has stated the same.
 
-A release up to 0.15 states no origin. Its model is a stranger's only if none of the `trainers` that
-it names has trained this node's.
+A release up to 0.15 states no origin. Its model is a stranger's only if none of the other
+`trainers` that it names has trained this node's.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from p2pfl.core.results.restoring import origin_of
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Ack, Body, CatchUp, Exchange, Flow, Model, Packet
 from p2pfl.errors import WireError
-from p2pfl.results.rules.trainers import TRAINERS_EXTENSION, unpack_keys
+from p2pfl.results.rules.trainers import TRAINERS_EXTENSION, key_of, unpack_keys
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
@@ -153,7 +153,9 @@ class Origins:
         trainers = unpack_keys(packet.extensions.get(TRAINERS_EXTENSION, b""))
         run = self._node.current_run
         known = [*self.own.founders, *(run.trained_by() if run else ())]
-        found = relation(Origin.of_trainers(known, age), Origin.of_trainers(trainers, age))
+        # such a member follows any restored model, and has then trained the stranger's too
+        telling = trainers - {key_of(packet.sender)} or trainers
+        found = relation(Origin.of_trainers(known, age), Origin.of_trainers(telling, age))
         found = found if found is Relation.STRANGER else Relation.UNKNOWN
         if self._take_side(packet, generation_of(age), found):
             theirs = Origin.of_trainers(trainers or [packet.sender], age).bounded()

@@ -1,8 +1,8 @@
 """Replaces the model of a running node: by an operator's restore, or by a peer's model.
 
 `origins.py` decides whose model wins, and `replacements.py` keeps the one that loses. A catch-up
-after an absence gives up nothing, since the peer's model continues the node's; that one is not
-kept, unless the peer's has so many more steps that the node counts as a newcomer.
+after an absence gives up nothing, since the peer's model continues the node's; that one is kept
+only if it has trained alone for long, or has so few steps that the node counts as a newcomer.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.generations import GENERATION_MAX, age_of, generation_of, is_behind, steps_of
+from p2pfl.core.parameters import Vector
 from p2pfl.core.results.origin import Origin
-from p2pfl.core.results.provenance import BEST, MEAN, SHARED, Provenance
+from p2pfl.core.results.provenance import BEST, LATEST, MEAN, SETTLING_STEPS, SHARED, Provenance
 from p2pfl.core.results.restoring import INITIAL, private_choice, restored_age, with_last_score
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, StateError, TaskError
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from p2pfl.node.components import Components
 
 _SPREAD_S, _POLL_S = 10.0, 0.1
+_UNMIXED_CYCLES = 2
+"""A node in company mixes about once in each cycle."""
 
 
 class Restored(NamedTuple):
@@ -111,9 +114,14 @@ class Restoring:
             return
         is_restored = generation_of(age) > generation_of(state.age)
         is_outgrown = is_behind(state.age, age, state.staleness.catch_up_ratio)
-        if (is_outgrown and self._is_trained()) or (is_restored and state.mixes):
+        has_own_training = self._unmixed_steps() >= SETTLING_STEPS
+        if (
+            (is_outgrown and self._is_trained())
+            or (is_restored and state.mixes)
+            or has_own_training
+        ):
             # nothing is copied, since the node goes on with other arrays
-            model = self._keeper.results.model(self._keeper.present(), self._present())
+            model = self._keeper.results.model(*self._present())
             cause = "a restored model" if is_restored else "a peer's model"
             self._replacements.add(model, f"{cause} of age {steps_of(age):,}")
             self._spawn(self.flush(), name="replaced model")
@@ -128,9 +136,19 @@ class Restoring:
         has_run = node.clock() - node.started_at >= node.config.checkpoint_every_s
         return (self._has_resumed or has_run) and age >= DOWNLOAD_FROM_AGE
 
-    def _present(self) -> Provenance:
-        present = self._keeper.latest().with_node_state(baseline=self._keeper.best.baseline())
-        return with_last_score(present.of_model(MEAN))
+    def _unmixed_steps(self) -> int:
+        """Return the steps that the model has taken since it last mixed; 0 if it never has."""
+        state = self._state
+        return 0 if state.mean.weights is None else steps_of(state.age) - steps_of(state.mean.age)
+
+    def _present(self) -> tuple[Vector, Provenance]:
+        """Return the weights that have all of the node's training, which may still change."""
+        keeper, state = self._keeper, self._state
+        present = keeper.latest().with_node_state(baseline=keeper.best.baseline())
+        # the estimate of the mean stands still while a node is alone
+        if present.has_mean and self._unmixed_steps() > _UNMIXED_CYCLES * state.cycle_steps:
+            return state.x, present.of_model(LATEST)
+        return keeper.present(), with_last_score(present.of_model(MEAN))
 
     def _raise_generation(self, generation: int) -> None:
         """Go on with the same model under a higher generation."""
@@ -167,8 +185,8 @@ class Restoring:
                 "nodes, and restore on each"
             )
         chosen = await (self._initial() if is_anew else self._stored(choice))
-        weights = await frozen_copy(self._keeper.present(), node.scratch)
-        replaced = self._keeper.results.model(weights, self._present())
+        weights, present = self._present()
+        replaced = self._keeper.results.model(await frozen_copy(weights, node.scratch), present)
         if fault := await self._replacements.write(replaced):
             raise ConfigError(
                 f"nothing is restored, since the present model could not be kept: {fault}; mend "

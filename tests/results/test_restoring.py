@@ -262,3 +262,22 @@ def test_a_node_that_restores_while_the_others_are_off_serves_that_model_until_t
         assert np.array_equal(a.disk.choose().saved.weights, weights)
 
     play(story)
+
+
+def test_an_older_member_that_has_followed_a_stranger_does_not_take_the_swarm_along():
+    async def story(world, a, b, c, d):
+        await run(world, d, seconds=1, stop=True)
+        set_age(d, age_of(1, 5))
+        world.start(b)
+        as_release_0_15(b)
+        await run(world, a, seconds=12)
+        world.pause(a)
+        before = steps(a)
+        await run(world, d, seconds=2, stop=True)
+        assert generations(b) == [1]
+        world.resume(a)
+        await asyncio.sleep(2)
+        assert (generations(a, b), replaced(a)) == ([1, 1], [])
+        assert steps(b) > before
+
+    play(story)

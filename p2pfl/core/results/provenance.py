@@ -278,13 +278,21 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
     later = shared if shared is not None and shared.at > sealed.at else None
     if sealed.run < latest.run or (later is not None and elapsed_s(sealed.at, later.at) > DAY_S):
         return False
-    if later is not None:
-        # a seal gives only the beginning of the id of a trainer that its proposer did not know
-        trainers = tuple(sealed.contributors)
-        has_grown = not all(node.startswith(trainers) for node in later.contributors)
-        if has_grown or is_behind(sealed.age, later.age, _OUTGROWN_AGE):
-            return False
+    if later is not None and is_behind(sealed.age, later.age, _OUTGROWN_AGE):
+        return False
+    if _lacks_member(sealed, latest if latest.is_shared else shared):
+        return False
     return not is_negligible(sealed, latest)
+
+
+def _lacks_member(sealed: Provenance, shared: Provenance | None) -> bool:
+    """Whether somebody has trained a later shared model, and not the sealed one."""
+    # a seal's time is when this node stored it, which may be long after it was made
+    if shared is None or (shared.at <= sealed.at and shared.age <= sealed.age):
+        return False
+    # a seal gives only the beginning of the id of a trainer that its proposer did not know
+    trainers = tuple(sealed.contributors)
+    return not all(node.startswith(trainers) for node in shared.contributors)
 
 
 def supersedes(model: Provenance, shared: Provenance) -> bool:
