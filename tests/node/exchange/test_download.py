@@ -53,6 +53,7 @@ def download(
     rpc = SimpleNamespace(
         call=call,
         config=NodeConfig(),
+        shuns=lambda peer: False,
         trust=SimpleNamespace(is_blocked=lambda peer: peer == blocked),
         throttle=SimpleNamespace(plan=None, can_afford=lambda _: True, on_download=lambda: None),
     )
