@@ -11,6 +11,7 @@ from p2pfl.core.results.restoring import INITIAL
 from p2pfl.core.update.schedule import LEVEL_MIN
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import provenance_text
+from p2pfl.results.live_restore import LiveRestore
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
@@ -26,13 +27,14 @@ async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
     assert node.restoring is not None
     check_right(node, "restore")
     await node.prepare_export()  # so that every name means what `p2pfl models` shows for it
-    chosen, replaced = await node.restoring.restore(choice)
+    live = LiveRestore(node, node.restoring)
+    chosen, replaced = await live.restore(choice)
     await node.prepare_export()
     return {
         "replaced": model_id(replaced),
         "provenances": [provenance_text.encode(one) for one in (chosen, replaced)],
         "doubts": list(_doubts_of_beginning(node)) if choice.lower() == INITIAL else [],
-        **await node.restoring.wait_for_peers(),
+        **await live.wait_for_peers(),
     }
 
 

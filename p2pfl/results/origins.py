@@ -26,7 +26,6 @@ from p2pfl.core.results.origin import (
     unpack_origin,
 )
 from p2pfl.core.results.provenance import Provenance
-from p2pfl.core.results.restoring import origin_of
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Ack, Body, CatchUp, Exchange, Flow, Model, Packet
 from p2pfl.errors import WireError
@@ -73,7 +72,7 @@ class Origins:
         on_anew: Callable[[], None],
     ) -> None:
         has_model = node.learner.has_data or saved.age > 0
-        self.own = origin_of(saved, node.id) if has_model else Origin()
+        self.own = saved.origin_at(node.id) if has_model else Origin()
         self.old_peers = dict.fromkeys(saved.node_state.old_peers)
         self.generations: dict[str, int] = {}
         self._node = node
@@ -90,9 +89,12 @@ class Origins:
     # --- sending ----------------------------------------------------------------------------------
 
     def extensions(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
-        """Return what a packet to a member with this body is to carry."""
+        """Return what a packet to a member with this body is to carry, and note a flow."""
         if not self._is_gossiping() or not self._is_due(peer, body, request):
             return {}
+        stated = _stated_in(request) if request and isinstance(body, Flow) else None
+        if stated is not None and stated[0] != self.own:
+            self.own = self.own.merged(stated[0])  # this reply averages the two models
         return {_EXTENSION: pack_origin(self.own, generation_of(self._state.age))}
 
     def _is_due(self, peer: str, body: Body, request: Packet | None) -> bool:
@@ -142,7 +144,6 @@ class Origins:
             put_bounded(self._offers, packet.body.age, offer, _OFFERS_KEPT)
         if generation != generation_of(self._state.age) or not theirs.founders:
             return
-        # The responder of a stranger's flow learns of it from the initiator's next request.
         is_averaged = found is Relation.STRANGER and isinstance(packet.body, Flow)
         if found in (Relation.SAME, Relation.UNKNOWN):
             self._adopt(self.own.merged(theirs), is_same_model=found is Relation.SAME)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
@@ -27,16 +28,21 @@ _NONE_KEPT = "kept_models_bytes is 0"
 
 
 class Replacements:
-    """Writes replaced models at once, whatever the disk's wear."""
+    """Writes replaced models at once, whatever the disk's wear.
 
-    def __init__(self, node: Components, store: ModelStore, executor: Executor) -> None:
+    Args:
+        last: describes the newest replaced model on the disk.
+    """
+
+    def __init__(
+        self, node: Components, store: ModelStore, executor: Executor, last: Provenance | None
+    ) -> None:
         self._node = node
         self._store = store
         self._executor = executor
         self._unwritten: list[tuple[Checkpoint, str]] = []
         self._writing = asyncio.Lock()
-        kept = (one.provenance for one in store.listing().models if one.reason == REPLACED)
-        self._last: Provenance | None = next(kept, None)
+        self._last = last
 
     def add(self, model: Checkpoint, cause: str) -> None:
         """Take a model for the next `flush`; `cause` says what has replaced it."""
@@ -70,17 +76,24 @@ class Replacements:
         self._last = kept
         text = (
             f"{cause} has replaced this node's, of age {steps_of(kept.age):,}; "
-            f"to bring that back for the whole swarm: {self._command(kept)}"
+            "to bring that back for the whole swarm:"
         )
-        self._node.recorder.notice("replaced", text)
-        log.warning("%s", text)
+        name = self._node.config.name
+        self._node.recorder.notice("replaced", f"{text} {_command(name, kept)}")
+        # a name does not find every state directory, but members must not read a path
+        log.warning("%s %s", text, _command(self._state_dir() or name, kept))
+
+    def _state_dir(self) -> str:
+        """Return it as a word that cannot be taken for a name; empty in a simulation."""
+        folder = os.path.dirname(self._node.incompatible.home)  # noqa: PTH120
+        return os.path.join(os.curdir, folder) if folder else ""  # noqa: PTH118
 
     def describe(self) -> dict[str, Any] | None:
         """Return the entry `replaced` of the status; members read it, so it has no path."""
         if (kept := self._last) is None:
             return None
         at = datetime.fromtimestamp(max(int(kept.date), 0), UTC)
-        age, command = steps_of(kept.age), self._command(kept)
+        age, command = steps_of(kept.age), _command(self._node.config.name, kept)
         return {
             "model": model_id(kept),
             "age": age,
@@ -90,5 +103,6 @@ class Replacements:
             f"to bring it back: {command}",
         }
 
-    def _command(self, kept: Provenance) -> str:
-        return one_line(shell.join(["p2pfl", "restore", self._node.config.name, model_id(kept)]))
+
+def _command(node: str, kept: Provenance) -> str:
+    return one_line(shell.join(["p2pfl", "restore", node, model_id(kept)]))

@@ -175,6 +175,22 @@ class Provenance:
             score = None  # each exchange moves the own model by points, so `own_score` is not its
         return replace(self, score=score, has_mean=False, own_score=None, is_churning=False)
 
+    def origin_at(self, node: str) -> Origin:
+        """Return the origin of this node's checkpoint; p2pfl 0.15 stored only its trainers."""
+        if self.origin is not None:
+            return self.origin
+        members = (one.node for one in self.node_state.members)
+        trainers = {*self.trained_by, *self.contributors, *members} if self.age else set()
+        return Origin.of_trainers({*trainers, node}, self.age).bounded()
+
+    def with_last_score(self) -> Provenance:
+        """Give a node's present model the score with which it was last compared to the best one.
+
+        Its own score is older if it has just lost its estimate of the mean.
+        """
+        baseline = self.node_state.baseline
+        return replace(self, score=baseline.present) if baseline and baseline.present else self
+
     def with_node_state(self, **changes: Any) -> Provenance:
         """Return it with other values for these fields of `node_state`."""
         return replace(self, node_state=replace(self.node_state, **changes))

@@ -6,22 +6,12 @@ from dataclasses import replace
 
 from p2pfl.core.generations import age_of, generation_of, next_generation, steps_of
 from p2pfl.core.results.listing import Listing
-from p2pfl.core.results.origin import Origin
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 
 INITIAL = "initial"
 """Stands for the name of a model, where a swarm is to begin anew."""
-
-
-def origin_of(saved: Provenance, node: str) -> Origin:
-    """Return the origin of a node's checkpoint; p2pfl up to 0.15 stored only who trained it."""
-    if saved.origin is not None:
-        return saved.origin
-    members = (one.node for one in saved.node_state.members)
-    trainers = {*saved.trained_by, *saved.contributors, *members, node} if saved.age else {node}
-    return Origin.of_trainers(trainers, saved.age).bounded()
 
 
 def restored_age(chosen_age: int, generation: int, *, has_old_peers: bool) -> int:
@@ -61,7 +51,7 @@ def restored_provenance(
         age=AGE_MAX if generation > generation_of(age) else age,
         steps_apart=0,
         sealed=None,
-        origin=origin_of(before, node).restored(node, now),
+        origin=before.origin_at(node).restored(node, now),
         node_state=node_state,
     )
 
@@ -73,15 +63,6 @@ def _have_all_sealed(listing: Listing) -> bool:
     signers = {receipt.node for receipt in seal.receipts} if seal else set()
     trainers = listing.latest.provenance.contributors if listing.latest else {}
     return bool(signers) and signers >= trainers.keys()
-
-
-def with_last_score(replaced: Provenance) -> Provenance:
-    """Give a node's present model the score with which it was last compared to the best one.
-
-    Its own score is older if it has just lost its estimate of the mean.
-    """
-    baseline = replaced.node_state.baseline
-    return replace(replaced, score=baseline.present) if baseline and baseline.present else replaced
 
 
 def private_choice(choice: str) -> ConfigError:

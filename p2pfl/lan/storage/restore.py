@@ -17,7 +17,6 @@ from p2pfl.core.results.restoring import (
     INITIAL,
     private_choice,
     restored_provenance,
-    with_last_score,
 )
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.storage.checkpoint_file import (
@@ -87,7 +86,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile, now: float) -> 
             latest = choose_model(state_dir, MEAN)
             own = latest.saved
             keep_copy(state_dir, latest, own, REPLACED)
-            replaced = with_last_score(own.provenance)
+            replaced = own.provenance.with_last_score()
             saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
     node = chosen.about.get("node", "")
     provenance = restored_provenance(saved.provenance, replaced, listing, node=node, now=now)

@@ -1,0 +1,164 @@
+"""Carries out an operator's restore at a running node.
+
+The present model is written first, so a restore that cannot keep it changes nothing. The peers need
+no message: they take the model over by its generation, as after a restore at a stopped node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import TYPE_CHECKING, NamedTuple
+
+from p2pfl.core.generations import GENERATION_MAX, generation_of
+from p2pfl.core.results.provenance import BEST, MEAN, Provenance
+from p2pfl.core.results.restoring import INITIAL, private_choice, restored_age
+from p2pfl.errors import ConfigError, StateError, TaskError
+from p2pfl.node.work import frozen_copy
+from p2pfl.ports import MODEL, Checkpoint, State
+from p2pfl.results.restoring import Restoring
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
+
+_SPREAD_S, _POLL_S = 10.0, 0.1
+
+
+class Restored(NamedTuple):
+    """The model that a restore has chosen, and the one that it has replaced."""
+
+    chosen: Provenance
+    replaced: Provenance
+
+
+class LiveRestore:
+    """One restore, from the choice of its model until the members have followed."""
+
+    def __init__(self, node: Components, restoring: Restoring) -> None:
+        self._node = node
+        self._state = node.state
+        self._restoring = restoring
+        self._keeper = restoring.keeper
+        self._store = restoring.store
+
+    async def restore(self, choice: str) -> Restored:
+        """Continue from a stored model of this name or id, or from the `INITIAL` weights.
+
+        Raises:
+            ConfigError: it cannot be restored, or the present model cannot be kept.
+        """
+        node, state = self._node, self._state
+        is_anew = choice.lower() == INITIAL
+        if self._highest_generation() >= GENERATION_MAX:
+            raise ConfigError(
+                "this swarm's count of restores is used up, so no member would follow; stop all "
+                "nodes, and restore on each"
+            )
+        chosen = await (self._initial() if is_anew else self._stored(choice))
+        weights, present = self._restoring.present()
+        replaced = self._keeper.results.model(await frozen_copy(weights, node.scratch), present)
+        if fault := await self._restoring.replacements.write(replaced):
+            raise ConfigError(
+                f"nothing is restored, since the present model could not be kept: {fault}; mend "
+                "that, or run the command at another member"
+            )
+        if node.learner.has_private and not node.learner.is_loop:
+            await self._restoring.serial(self._restore_private, chosen.learner)
+        origins = self._restoring.origins
+        has_old_peers = bool(origins.old_peers)
+        age = restored_age(chosen.age, self._highest_generation(), has_old_peers=has_old_peers)
+        origins.own = origins.own.restored(node.id, self._keeper.results.today(), is_anew=is_anew)
+        state.start_lineage(chosen.weights.copy(), age)
+        self._share_restored(chosen)
+        if node.current_run is not None:
+            node.current_run.on_restored(chosen.provenance.contributors)
+        if is_anew:
+            self._keeper.best.begin_anew()
+        node.puller.on_own_generation()
+        node.rest.wake(node.clock())
+        self._restoring.replacements.tell(replaced.provenance, f"model '{choice}'")
+        return Restored(chosen.provenance, replaced.provenance)
+
+    def _share_restored(self, chosen: Checkpoint) -> None:
+        """Serve the restored model until the members have trained on it, as after a restart."""
+        shared, results = self._keeper.shared, self._keeper.results
+        if not chosen.provenance.contributors:
+            shared.model = None
+            shared.contributors.regroup()
+            return
+        provenance = replace(
+            self._keeper.latest().of_model(MEAN),
+            contributors=chosen.provenance.contributors,
+            steps_apart=0,
+            score=chosen.provenance.score,
+        )
+        self._restoring.share(results.model(chosen.weights, provenance))
+
+    def _highest_generation(self) -> int:
+        """A stored seal may be ahead of a node that has yet to catch up."""
+        sealed = self._keeper.sealed
+        return generation_of(max(self._state.age, sealed.age if sealed else 0))
+
+    async def _initial(self) -> Checkpoint:
+        learner = self._node.learner
+        if learner.is_loop or not learner.has_data:
+            raise ConfigError(
+                "only a node that trains a task or a table knows the initial weights; run the "
+                "command at one, or stop all loops and start each with resume=False"
+            )
+        try:
+            weights = await self._restoring.serial(learner.initial)
+        except TaskError as error:
+            raise ConfigError(f"the initial weights cannot be made: {error}") from None
+        provenance = Provenance(self._store.now(), 0, clock_at=self._keeper.results.today())
+        return Checkpoint(weights, None, None, 0, 0, 0, provenance=provenance)
+
+    async def _stored(self, choice: str) -> Checkpoint:
+        try:
+            listing = await self._restoring.executor(self._store.listing)
+            model = await self._restoring.executor(self._store.load, choice)
+        except (OSError, StateError) as error:
+            raise ConfigError(f"model '{choice}' cannot be read: {error}") from None
+        listed = listing.find(choice)
+        if listed is None or model.weights.size != self._state.x.size:
+            raise ConfigError(
+                f"model '{choice}' has other shapes than this node now trains; stop the node, "
+                "which can then convert a table's model, and repeat the command"
+            )
+        score = model.provenance.score
+        if listed.reason == BEST and score is not None and score.is_private:
+            raise private_choice(choice)
+        return model
+
+    def _restore_private(self, kept: State) -> None:
+        """Take the layers that a model does not share; the schedule goes on, as at the peers."""
+        learner = self._node.learner
+        private = {name: array for name, array in kept.items() if name.startswith(MODEL)}
+        learner.restore({**learner.state_without_moments(), **private})
+
+    async def wait_for_peers(self) -> dict[str, list[str]]:
+        """Wait a while for the members to take the model over; return `reach`."""
+        for _ in range(round(_SPREAD_S / _POLL_S)):
+            if not self.reach()["pending"]:
+                break
+            await asyncio.sleep(_POLL_S)
+        return self.reach()
+
+    def reach(self) -> dict[str, list[str]]:
+        """Sort the names of the present members by what is known here of their models.
+
+        Returns:
+            "told" have this node's generation, and "pending" not yet. "indirect" ones cannot be
+            asked from here.
+        """
+        peers, own = self._node.peers, generation_of(self._state.age)
+        found: dict[str, list[str]] = {"told": [], "pending": [], "indirect": []}
+        for member in sorted(set(peers.present()) - {self._node.id}):
+            if member in peers.reachability.indirect:
+                kind = "indirect"
+            elif self._restoring.origins.generations.get(member) == own:
+                kind = "told"
+            else:
+                kind = "pending"
+            found[kind].append(peers.peer(member).name)
+        return found
