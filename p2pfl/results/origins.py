@@ -73,6 +73,9 @@ class Origins:
     ) -> None:
         has_model = node.learner.has_data or saved.age > 0
         self.own = saved.origin_at(node.id) if has_model else Origin()
+        # a program has restored a model by giving the checkpoint a higher age
+        if generation_of(node.state.age) > generation_of(saved.age):
+            self.own = replace(self.own, is_dated=False)
         self.old_peers = dict.fromkeys(saved.node_state.old_peers)
         self.generations: dict[str, int] = {}
         self._node = node

@@ -13,7 +13,7 @@ from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.results.restoring import restored_provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, LearnerError
 from p2pfl.sim.world import World
 from tests.results.test_absences import MODEL, X, Y, learner_of
 
@@ -279,5 +279,21 @@ def test_an_older_member_that_has_followed_a_stranger_does_not_take_the_swarm_al
         await asyncio.sleep(2)
         assert (generations(a, b), replaced(a)) == ([1, 1], [])
         assert steps(b) > before
+
+    play(story)
+
+
+def test_failing_steps_do_not_roll_back_to_the_model_that_a_restore_has_replaced():
+    def fail(*_):
+        raise LearnerError("the loss is not finite")
+
+    async def story(world, a, b, c, d):
+        await run(world, a, seconds=3)
+        a.node.trainer._train = fail
+        await asyncio.sleep(0.6)
+        await restore_at(a, "initial")
+        await asyncio.sleep(5)
+        assert a.node.recorder.counters.faults["training"] > 3
+        assert np.array_equal(a.node.state.x, a.node.learner.initial())
 
     play(story)
