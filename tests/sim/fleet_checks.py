@@ -3,7 +3,7 @@
 After a calm:
 
 - all members train and serve one training;
-- the last decision holds: a restore, and the last word on each member;
+- the last decision holds: a restore, and the last ruling on each member;
 - no trained model was replaced without being kept, or by less training without a decision;
 - an export covers every live member, and the classes of an absent one are kept.
 
@@ -256,7 +256,7 @@ class Checks:
         awaited = (
             set(self.absent_ids(members, status)) & host.node.keeper.shared.record.known.keys()
         )
-        if awaited:  # by docs/seals.md, the result is then from before they left
+        if awaited:  # by docs/which-model.md, the result is then from before they left
             return
         lacking = {one.place for one in members} - set(self._log.device[export].tolist())
         if lacking:

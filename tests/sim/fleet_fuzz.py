@@ -5,6 +5,7 @@ operator retires and denies members, restores models and begins anew, through th
 commands. A few actions are followed by a calm and the checks of `fleet_checks.py`, several times.
 
 Each seed uses only some kinds of action, which then come often enough to meet each other.
+Only the swarms of even seeds seal, since that is costly.
 """
 
 import asyncio
@@ -48,6 +49,8 @@ OF_DEVICES = ("join", "switch_off", "switch_on", "sleep", "split", "cut_power", 
 OF_STATE = ("wipe", "wipe_all", "put_back")
 DECISIONS = ("retire", "deny", "allow", "restore", "restore_stopped", "begin_anew")
 CALM = "calm"
+LONG_SEEDS = (9, 18)
+"""Of every 40, these have a longer story."""
 
 
 def plan_of(seed):
@@ -60,7 +63,7 @@ def plan_of(seed):
     ]
     kinds += [kind for kind in (*OF_DEVICES, *OF_STATE, *DECISIONS) if rng.random() < 0.25]
     plan = [CALM] * (rng.random() < 0.8)
-    for _ in range(8 if seed % 10 == 9 else 3):
+    for _ in range(8 if seed % 40 in LONG_SEEDS else 3):
         plan += [*(pick(rng, kinds) for _ in range(rng.integers(1, 5))), CALM]
     return [(kind, (seed, place)) for place, kind in enumerate(plan)]
 
@@ -71,6 +74,7 @@ class Fleet:
     def __init__(self, seed):
         self.rng = rng = np.random.default_rng([seed, 140])
         self.story = []
+        self.actions_begun = 0
         self.log = UpdateLog(lambda: self.now)
         self.checks = Checks(self.log, self._tell)
         self._name_count = pick(rng, [1, 2, DEVICES_MAX, DEVICES_MAX])
@@ -78,7 +82,7 @@ class Fleet:
         self.world = World(
             seed=seed,
             names=(),
-            config=CONFIG.model_copy(update={"seal": seed % 4 != 3}),
+            config=CONFIG.model_copy(update={"seal": seed % 2 == 0}),
             learner=lambda place, _: Tracer(self.log, self.world.hosts[place], has_all_classes),
             step_s=(),
             conditions=Conditions(0.005, 0.5, loss_probability=pick(rng, [0, 0, 0.03])),
@@ -107,6 +111,7 @@ class Fleet:
                 await self.join()
             for kind, seed in [*plan, ("retire_the_absent", 0)]:
                 self.rng = np.random.default_rng(seed)
+                self.actions_begun += 1
                 await getattr(self, kind)()
                 if self.checks.failures:
                     break
@@ -376,9 +381,12 @@ def play(seed):
 
 def play_shrunk(seed):
     """Leave out each action without which the seed still fails; that takes a run for each."""
-    plan = plan_of(seed)
-    result = Fleet(seed).play(plan)
-    for action in reversed(plan[:-1]) if result.failures else ():
+    plan, fleet = plan_of(seed), Fleet(seed)
+    result = fleet.play(plan)
+    if not result.failures:
+        return result
+    plan = plan[: fleet.actions_begun]
+    for action in reversed(plan):
         shorter = [one for one in plan if one != action]
         if (found := Fleet(seed).play(shorter)).failures:
             plan, result = shorter, found

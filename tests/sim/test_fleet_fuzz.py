@@ -4,15 +4,25 @@ import logging
 
 import pytest
 
+from p2pfl.core.results import provenance
+from p2pfl.core.results.origin import Relation
+from p2pfl.results import origins
+from p2pfl.results.replacements import Replacements
+from p2pfl.results.rules import members
+from p2pfl.results.spreading import Spreading
 from tests.sim import fleet_fuzz
 from tests.sim.fuzz import report
+from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
 
 FOUND = {
     15: "a restore replaced a training that it had nothing to do with",
     26: "after a retirement, a seal hid a newcomer",
+    40: "a seal that was stored late hid a newcomer",
+    42: "the kept model lacked what its node had trained alone",
     44: "a newcomer with an absent member's name ended the keeping of its classes",
+    100: "two strangers mixed and stayed strangers, so a discarded model came back",
 }
 
 
@@ -27,3 +37,35 @@ def _quiet():
 def test_seeds_that_have_found_a_fault_pass(seed):
     result = fleet_fuzz.play(seed)
     assert not result.failures, report("fleets", seed, result)
+
+
+def replacing_by_name(absent, present, **_):
+    return {node for node, name in absent.items() if name in present.values()}
+
+
+PLANTED = {
+    "dropped its training": (15, origins, "relation", lambda *_: Relation.UNKNOWN),
+    "takes a seal for its result": (26, provenance, "_lacks_member", lambda *_: False),
+    "for not retired": (26, Spreading, "extensions_for", lambda *_: {}),
+    "has not kept what it lost": (42, Replacements, "add", lambda *_: None),
+    "what a restore has discarded": (100, origins.Origin, "restored", lambda self, *_, **__: self),
+    "does not keep the class": (44, members, "replaced_members", replacing_by_name),
+}
+
+
+@pytest.mark.parametrize(
+    "failure", [extended_case(one) if one == "for not retired" else one for one in PLANTED]
+)
+def test_a_planted_fault_is_found(failure, monkeypatch):
+    seed, *planted = PLANTED[failure]
+    monkeypatch.setattr(*planted)
+    assert failure in " ".join(fleet_fuzz.play(seed).failures)
+
+
+@pytest.mark.extended
+def test_a_shrunk_story_is_shorter_and_still_fails(monkeypatch):
+    seed, *planted = PLANTED["does not keep the class"]
+    monkeypatch.setattr(*planted)
+    whole, shrunk = fleet_fuzz.play(seed), fleet_fuzz.play_shrunk(seed)
+    assert shrunk.failures
+    assert len(shrunk.story) < len(whole.story)
