@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 def exchange_capabilities(node: Components) -> int:
     """Return the bits that a node announces if peers may mix their models with its own."""
-    hands_over: int = Capability.HANDS_OVER.value if node.learner.cues else 0
+    hands_over: int = Capability.HANDS_OVER.value if node.calls.cues else 0
     return hands_over | node.masses.capabilities
 
 

@@ -221,8 +221,11 @@ class Node:
             learner.restore(saved.learner)
         pace = CheckpointPace(config, self.layout.size, self.started_at)
         self._build_model(saved, pace, journal, plan, first_seq)
-        self.pace = Pace(config, learner.cues, is_loop=learner.is_loop, cpu_clock=cpu_clock)
-        self.calls = Calls(learner.cues, self.pace, clock)
+        # a preset is a textbook's cycle, but a loop needs its cues to hand over at all
+        cues = learner.cues if config.preset == "default" or learner.is_loop else None
+        self.state.cues = cues
+        self.pace = Pace(config, cues, is_loop=learner.is_loop, cpu_clock=cpu_clock)
+        self.calls = Calls(cues, self.pace, clock)
         self._tasks = PeerTasks(self.recorder)
         self._spawn = self._tasks.spawn
         self._proofs = ProofQueue(evidence, executor, self._spawn)
@@ -271,7 +274,6 @@ class Node:
             first_seq=first_seq,
         )
         self.state.mean = SwarmMean(saved.mean, self.state.age, models_seen=saved.cycles)
-        self.state.cues = learner.cues
         usual_steps = saved.own_steps // saved.cycles if saved.cycles > 1 else 0
         self.state.staleness.assumed_cycle_steps = usual_steps or config.train.steps_max
         if not saved.is_last and pace.loss_s() > LOSS_S:

@@ -72,6 +72,12 @@ def test_in_a_scenario_a_call_stands_in_for_an_exchange(task):
     assert sum(nodes.trace.outcomes.values()) / nodes.trace.cycles[-1].sum() < 0.8
 
 
+def test_the_textbook_baseline_has_an_exchange_after_every_step():
+    nodes = Swarm("digits-numpy", nodes=2, node={"preset": "ad-psgd"}, network={"latency_s": 0})
+    nodes.run(0.3)
+    assert sum(nodes.trace.outcomes.values()) / nodes.trace.cycles[-1].sum() > 0.95
+
+
 def cued(learner, flows, call):
     """Returns its first weights, and what happens during each step; a flow halves the weights."""
     x, start, numbers = learner.initial(), Base(), itertools.count(1)

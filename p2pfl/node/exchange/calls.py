@@ -40,7 +40,7 @@ class Calls:
     """The exchanges that wait for the end of the running cycle; none do without `cues`."""
 
     def __init__(self, cues: Cues | None, pace: Pace, clock: Clock) -> None:
-        self._cues = cues
+        self.cues = cues
         self._pace = pace
         self._clock = clock
         self._is_training = False
@@ -55,8 +55,8 @@ class Calls:
     def end_cycle(self) -> frozenset[str]:
         """Let the exchanges go on, and return their peers."""
         self._is_training = False
-        if self._cues is not None:
-            self._cues.is_called = False
+        if self.cues is not None:
+            self.cues.is_called = False
         held, self._held = self._held, {}
         self._since = {peer: self._since[peer] for peer in held if peer in self._since}
         return frozenset([peer for peer, waiting in held.items() if _release(waiting)])
@@ -65,13 +65,13 @@ class Calls:
         """Call for the learner's steps; return what the exchange awaits, unless it is not to."""
         now, peer = self._clock(), request.sender
         self._since.pop(peer, None)
-        if self._cues is None or not self._is_training or not self._pace.is_callable(now):
+        if self.cues is None or not self._is_training or not self._pace.is_callable(now):
             return None
         # counted from the first call, so that a loop which evaluates holds up only that one
         wait_s = unpack_wait(request) - max(now - self._called_at, 0.0)
         if wait_s <= self._pace.hand_over_s(now) or peer in self._held:
             return None
-        self._cues.is_called, self._called_at = True, min(self._called_at, now)
+        self.cues.is_called, self._called_at = True, min(self._called_at, now)
         loop = asyncio.get_running_loop()
         waiting = self._held[peer] = loop.create_future()
         self._since[peer] = now

@@ -212,7 +212,7 @@ class Trainer:
 
     async def _starting_weights(self) -> tuple[Vector, Snapshot | None]:
         """Return the weights that a cycle starts from, with their snapshot if one was taken."""
-        state, learner = self.state, self.learner
+        state, learner, cues = self.state, self.learner, self.calls.cues
         if learner.is_loop and (learner.is_lean or state.x.size > PART_VALUES):
             return read_only(state.x), None  # a loop takes its weights itself
         x, snapshot = state.x, None
@@ -223,12 +223,12 @@ class Trainer:
         else:
             snapshot = state.snapshot("float32", self.clock())
             await drive(snapshot.work)
-            if learner.is_loop or learner.cues is None:
+            if learner.is_loop or cues is None:
                 return read_only(snapshot.encoded.values()), snapshot
             start = Base()  # flows will move it, while exchanges share the snapshot
             start.weights = snapshot.encoded.values().copy()
-        if learner.cues is not None:
-            learner.cues.follow = partial(start.follow, x)
+        if cues is not None:
+            cues.follow = partial(start.follow, x)
         return read_only(start.weights), snapshot
 
     def _step(
