@@ -26,16 +26,16 @@ from p2pfl.core.events import Event
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import Settings
-from p2pfl.core.plan import Plan
 from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
 from p2pfl.core.update.base import Movement
-from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.core.wire.messages import Packet, Revocation
 
 if TYPE_CHECKING:
+    from p2pfl.core.plan import Plan
     from p2pfl.core.privacy.budget import Budget
+    from p2pfl.core.update.moments import SharedMoments
     from p2pfl.core.update.norm_layers import NormLayers
     from p2pfl.core.update.optimizer_watch import OptimizerWatch
 

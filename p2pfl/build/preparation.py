@@ -26,11 +26,9 @@ from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.discovery import advertising
-from p2pfl.lan.discovery.announcement import Announcement, keyed_name
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
-from p2pfl.learning.partition import Shard, parse_partition, parse_shard
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.learning.user_code import unreceived
@@ -38,9 +36,12 @@ from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Discovery, Learner, PeerAnnouncement
+from p2pfl.support.text import VALID_NAME, is_valid_name
 
 if TYPE_CHECKING:
+    from p2pfl.lan.discovery.announcement import Announcement
     from p2pfl.lan.storage.budget_file import BudgetFile
+    from p2pfl.learning.partition import Shard
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +57,6 @@ class Prepared:
 
     Attributes:
         seed: for the node's random generator.
-        announcement: its mDNS record, with a placeholder id.
         access: the key or certificate of the swarm.
         denied: node ids given with `--deny`.
         role: what the device brings to the swarm.
@@ -71,7 +71,6 @@ class Prepared:
     config: DeviceConfig
     learner: Learner
     seed: int
-    announcement: Announcement
     access: Access
     denied: tuple[str, ...]
     role: Role
@@ -82,10 +81,18 @@ class Prepared:
     replaces_model: bool = False
     discovery: Callable[[PeerAnnouncement], Discovery] | None = None
 
+    @property
+    def announcement(self) -> Announcement:
+        """The node's mDNS record, with a placeholder id."""
+        from p2pfl.lan.discovery.announcement import Announcement, keyed_name  # only for mDNS
+
+        tag, layout = self.access.tag, self.learner.layout.digest
+        swarm = self.config.swarm if tag is None else keyed_name(tag)
+        return Announcement(_PLACEHOLDER_ID, self.config.name, swarm, layout, str(wire.VERSION))
+
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
-        announcement = replace(self.announcement, layout=learner.layout.digest)
-        return replace(self, learner=_slowed(learner, self.config), announcement=announcement)
+        return replace(self, learner=_slowed(learner, self.config))
 
 
 def prepare(
@@ -160,10 +167,9 @@ def prepare(
             log.warning("%s", warning)
         if invitation is not None and role.has_fixed_model:
             invitation.check_model(learner.layout)
-        swarm = config.swarm if ours.tag is None else keyed_name(ours.tag)
-        announcement = Announcement(
-            _PLACEHOLDER_ID, config.name, swarm, learner.layout.digest, str(wire.VERSION)
-        )
+        if ours.tag is None:  # a swarm with a key announces its tag instead
+            _check_name("swarm", config.swarm)
+        _check_name("name", config.name)
         chosen = ""
         if config.state_dir is None and "name" not in config.model_fields_set:
             path, chosen = device_path(config.swarm, config.name, learner.layout)
@@ -179,7 +185,6 @@ def prepare(
         config,
         _slowed(learner, config),
         seed,
-        announcement,
         ours,
         denied,
         role,
@@ -202,10 +207,17 @@ def check_options(config: DeviceConfig) -> None:
         tensorboard.check()
     device.psutil_for(config.throttle)
     if config.shard is None and "partition" in config.model_fields_set:
+        from p2pfl.learning.partition import parse_partition
+
         parse_partition(config.partition)
         raise ConfigError(
             f"partition {config.partition} does nothing without a shard; add --shard I/N, as in 1/3"
         )
+
+
+def _check_name(key: str, name: str) -> None:
+    if not is_valid_name(key, name):
+        raise ConfigError(f"{key} is {name!r}, expected {VALID_NAME}")
 
 
 def _check_study(config: DeviceConfig) -> None:
@@ -350,6 +362,8 @@ def load_task(
     """
     shard = None
     if config.shard is not None:
+        from p2pfl.learning.partition import parse_shard
+
         shard = parse_shard(config.shard, config.partition, config.data_seed)
     settings = config.model_dump(include={"learning_rate", "batch_size", "device", "precision"})
     settings["is_private"] = config.privacy.is_on

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
 
 from p2pfl import product_loader
 from p2pfl.config import DeviceConfig
-from p2pfl.core.wire.introduction import NO_MODEL
+from p2pfl.core.wire.messages import NO_MODEL
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.storage.protection import Protected, protect
 from p2pfl.node import Node

@@ -15,3 +15,10 @@
 
 An old name stands only for something of equal meaning; CHANGELOG.md lists the rest.
 """
+
+
+def deprecated(old: str, advice: str) -> None:
+    """Call `notice.deprecated`, which a program without old names never loads."""
+    from p2pfl.compat import notice
+
+    notice.deprecated(old, advice)

@@ -12,8 +12,7 @@ from inspect import Parameter
 from types import ModuleType
 from typing import Any, TypeVar
 
-from p2pfl.compat import keys, names
-from p2pfl.compat.notice import deprecated
+from p2pfl.compat import deprecated, keys, names
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from p2pfl.compat.notice import deprecated
+from p2pfl.compat import deprecated
 from p2pfl.errors import ConfigError
 
 KEYS: Mapping[str, Mapping[str, str | None]] = {

@@ -257,11 +257,15 @@ class LimitsConfig(Frozen):
     )
 
 
+CLIP = "clip"
+"""The rule that clips each model within its exchange; see `core/exchange/byzantine.py`."""
+
+
 class RobustConfig(Frozen):
     """Byzantine-robust aggregation; only with `fault_model = "byzantine"`."""
 
     rule: str = Field(
-        "clip",
+        CLIP,
         description="`clip`: two-sided exchanges behind a distance gate, clipped (PROTOCOL section "
         "4); `median`, `trimmed-mean`, `krum`, `multi-krum`, "
         "`geometric-median`, `centered-clipping`, "
@@ -299,7 +303,7 @@ class RobustConfig(Frozen):
 
     @model_validator(mode="after")
     def _fits(self) -> RobustConfig:
-        if self.nnm and self.rule == "clip":
+        if self.nnm and self.rule == CLIP:
             raise ValueError("nnm needs a rule that judges several models; clip judges one")
         return self
 

@@ -26,6 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig, RobustConfig
+from p2pfl.config.sections import CLIP
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.errors import ConfigError
 from p2pfl.support.registry import Registry, ResultError, guarded
@@ -65,9 +66,6 @@ class Rule:
 
 
 RULES: Registry[Rule] = Registry("aggregation rule", "aggregate")
-
-CLIP = "clip"
-"""The rule that clips each model within its exchange; implemented in `byzantine.py`."""
 
 
 def rule(name: str, **attributes: Any) -> Callable[[Aggregate], Aggregate]:

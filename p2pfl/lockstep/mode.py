@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire import Value
 from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.relay import Relay
 from p2pfl.node.components import Components
-from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.mode import Routine
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
 from p2pfl.results.keeper import Keeper
+
+if TYPE_CHECKING:
+    from p2pfl.node.exchange.moments import MomentSwaps
 
 
 class LockstepMode:
@@ -34,7 +36,7 @@ class LockstepMode:
     spending: Spending | None = None
 
     def __init__(
-        self, node: Components, *, keeper: Keeper, swaps: MomentSwaps, spawn: Spawn
+        self, node: Components, *, keeper: Keeper, swaps: MomentSwaps | None, spawn: Spawn
     ) -> None:
         keeper.shared.has_common_end = True
         relay = Relay(node, spawn)
@@ -45,7 +47,7 @@ class LockstepMode:
             learner=node.learner,
             peers=node.peers,
             links=relay.links,
-            swap_moments=swaps.after_exchange,
+            swap_moments=swaps.after_exchange if swaps else lambda peer, sent: None,
             trust=node.trust,
             progress=node.progress,
             results=keeper.results,

@@ -5,16 +5,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 
-from p2pfl.compat.notice import deprecated
+from p2pfl.compat import deprecated
 from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.config.node import PRESETS
-from p2pfl.core import aggregation
+from p2pfl.config.sections import CLIP
 from p2pfl.core.codecs import AUTO, round_trip_nbytes, standalone
 from p2pfl.core.exchange import staleness_rules, weighting
 from p2pfl.core.exchange.staleness_rules import STALE_AGE
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.plan import obstacle
 from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError
 from p2pfl.node.exchange import partners
@@ -33,7 +32,10 @@ def check_config(config: NodeConfig) -> None:
         deprecated("the key gossip.last_mix_s", "it has no effect, as exports need no last mix")
     standalone(config.gossip.codec)
     parse_rule(config.topology)
-    aggregation.check(config)
+    if config.robust.rule != CLIP:
+        from p2pfl.core import aggregation
+
+        aggregation.check(config)
     partners.RULES.find(config.gossip.partner_rule)
     staleness = staleness_rules.RULES.find(config.gossip.staleness_rule)
     if config.fault_model == "byzantine" and staleness.function is not staleness_rules.catch_up:
@@ -60,6 +62,8 @@ def drop_unusable_plan(
     plan, budget = learner.plan, learner.budget
     if plan is None:
         return
+    from p2pfl.core.plan import obstacle
+
     why = obstacle(config, keeps_models=keeps_models)
     if budget is not None and not budget.steps_left and not _has_quota(store):
         why = why or "its privacy budget was spent before it, so this node only gossips"
@@ -180,7 +184,7 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
     if not config.may_wait:
         yield "train.wait_for_slow", in_mode
     with_rule = f'to the mixing with robust.rule = "{config.robust.rule}"'
-    if config.robust.rule == aggregation.CLIP:
+    if config.robust.rule == CLIP:
         yield "robust.window robust.byzantine_fraction", with_rule
     else:
         yield "robust.max_distance robust.quantile robust.rescue_after", with_rule
@@ -194,7 +198,7 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
         yield "gossip.staleness_exponent gossip.fresh_cycles", with_staleness
     elif gossip.staleness_rule == "hinge":
         yield "gossip.staleness_exponent", with_staleness
-    elif gossip.staleness_rule == "catch-up" and config.robust.rule == aggregation.CLIP:
+    elif gossip.staleness_rule == "catch-up" and config.robust.rule == CLIP:
         keys = "gossip.staleness_exponent gossip.fresh_cycles"
         if not gossip.staleness_exponent:
             yield "gossip.fresh_cycles", "with gossip.staleness_exponent = 0"

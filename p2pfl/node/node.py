@@ -31,7 +31,6 @@ from p2pfl.node.config_checks import check_config, check_throttle, drop_unusable
 from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
-from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
@@ -75,6 +74,7 @@ from p2pfl.ports import (
 
 if TYPE_CHECKING:
     from p2pfl.core.links.data_plan import DataPlan
+    from p2pfl.node.exchange.moments import MomentSwaps
     from p2pfl.node.hooks import Run
     from p2pfl.node.mode import Mode
 
@@ -396,14 +396,20 @@ class Node:
             spawn=self._spawn,
         )
 
-    def _build_exchanges(self) -> None:
-        self._swaps = MomentSwaps(
-            moments=self.state.rule.shared_moments,
-            peers=self.peers,
-            rpc=self.rpc,
-            rng=self._rng,
-            spawn=self._spawn,
+    def _moment_swaps(self) -> MomentSwaps | None:
+        """Return None if the learner has no moments, or if they are not shared."""
+        moments = self.state.rule.shared_moments
+        if moments is None:
+            self.rpc.announced &= ~Capability.MOMENTS.value
+            return None
+        from p2pfl.node.exchange.moments import MomentSwaps
+
+        return MomentSwaps(
+            moments=moments, peers=self.peers, rpc=self.rpc, rng=self._rng, spawn=self._spawn
         )
+
+    def _build_exchanges(self) -> None:
+        self._swaps = self._moment_swaps()
         partners = Partners(
             rule=parse_rule(self.config.topology), masses=self.masses, rpc=self.rpc, rng=self._rng
         )
@@ -611,7 +617,7 @@ class Node:
             calls=self.calls,
             peers=self.peers,
             rpc=self.rpc,
-            handlers={SwapMoments: self._swaps, **self.mode.handlers},
+            handlers={**({SwapMoments: self._swaps} if self._swaps else {}), **self.mode.handlers},
             takes_exchanges=self.mode.takes_exchanges,
             recorder=self.recorder,
             clock=self.clock,

@@ -175,7 +175,7 @@ def describe(node: Components) -> dict[str, Any]:
         *of_score.values(),
         *node.trust.warnings(),
         *node.incompatible.warnings(),
-        *node.responder.fault_models.warnings,
+        *(node.responder.fault_models.warnings if node.responder.fault_models else ()),
         *node.rpc.settings.warnings(node.peers.present()),
         *(shared.warnings if shared else ()),
         *node.progress.warnings,

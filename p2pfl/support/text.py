@@ -12,6 +12,11 @@ import unicodedata
 from collections.abc import Mapping
 from typing import Any
 
+VALID_NAME = "1 to 64 printable characters in at most 249 bytes"
+"""What `is_valid_name` expects, for messages."""
+_TXT_STRING_BYTES = 255
+"""Limit on `key=value` (RFC 6763, section 6.1)."""
+
 LINE_MAX = 2000
 """Characters of an error or a log line: some show what they found, which may be a whole file."""
 
@@ -42,6 +47,14 @@ def printable(text: str, *, lines: bool = False) -> str:
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() or (lines and c == "\n") else "?" for c in text)
+
+
+def is_valid_name(key: str, name: str) -> bool:
+    """Whether a node's or swarm's name is safe to print, and fits an mDNS record as `key=name`."""
+    # Only printable text is sure to have an encoding: a lone surrogate has none.
+    if not (0 < len(name) <= 64 and name.isprintable()):
+        return False
+    return len(f"{key}={name}".encode()) <= _TXT_STRING_BYTES
 
 
 def one_line(text: str) -> str:

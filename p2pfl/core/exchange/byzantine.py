@@ -19,7 +19,7 @@ import math
 from typing import NamedTuple
 
 from p2pfl.config import RobustConfig
-from p2pfl.core.aggregation import CLIP, is_enough
+from p2pfl.config.sections import CLIP
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.events import Outcome, rejected
 from p2pfl.core.exchange.mixing import FlowNorm, MixResult
@@ -301,6 +301,8 @@ class ByzantineFilter:
             neighbours: their number; a node with few neighbours waits for no more models than that,
                 provided the rule is valid with so few.
         """
+        from p2pfl.core.aggregation import is_enough  # most nodes aggregate nothing
+
         wanted = min(self.config.window - 1, neighbours)
         if len(self.window) < max(wanted, 1) or not is_enough(self.config, len(self.window)):
             return None

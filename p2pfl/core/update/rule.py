@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 
@@ -30,12 +30,14 @@ from p2pfl.core.parameters.halves import Estimate, Halves, lent
 from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.ceiling import Ceiling
 from p2pfl.core.update.correction import DriftCorrection
-from p2pfl.core.update.moments import SharedMoments
 from p2pfl.core.update.momentum import Momentum, MomentumUpdate, OwnSteps, QuasiGlobalMomentum
 from p2pfl.core.update.sample_weighting import DataShare
 from p2pfl.core.update.schedule import Schedule, SharedSchedule
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Body, Packet
+
+if TYPE_CHECKING:
+    from p2pfl.core.update.moments import SharedMoments
 
 
 def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -> UpdateRule:

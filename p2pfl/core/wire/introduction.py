@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import replace
 
 from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import NO_MODEL as NO_MODEL
 from p2pfl.core.wire.messages import Packet, Reason, Refused
 
-NO_MODEL = "0" * 16
 VALUES_MAX = 1 << 28
 """A peer's word reserves at most a gigabyte; a larger model needs an invitation."""
 

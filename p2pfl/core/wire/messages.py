@@ -56,6 +56,9 @@ from p2pfl.support.frozen import frozen
 AGE_MAX = 2**53
 """Ages saturate here, so a byzantine peer cannot push an honest node's age out of range."""
 
+NO_MODEL = "0" * 16
+"""The layout of a member without data that has no model yet; see `introduction.py`."""
+
 STATUS_BYTES_MAX = 2048
 DESCRIPTION_BYTES_MAX = 12_000
 DOCUMENTS_MAX = 256

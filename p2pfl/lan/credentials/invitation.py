@@ -28,7 +28,7 @@ from pydantic import Field, TypeAdapter
 
 from p2pfl.config import DeviceConfig
 from p2pfl.core.parameters import Layout
-from p2pfl.core.wire.introduction import NO_MODEL
+from p2pfl.core.wire.messages import NO_MODEL
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import (
     INVITATION,

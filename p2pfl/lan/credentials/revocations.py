@@ -31,7 +31,6 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 from p2pfl.support.atomic_write import FileWatch, atomic_write
 from p2pfl.support.files import no_permission, read_user_text
-from p2pfl.support.formats import check_format
 from p2pfl.support.system import make_folder
 
 log = logging.getLogger(__name__)
@@ -270,6 +269,8 @@ def verify_evidence(path: Path) -> Case:
     Raises:
         ConfigError: the file is unreadable or proves nothing.
     """
+    from p2pfl.support.formats import check_format  # most nodes never have evidence
+
     data = read_user_text(path, "evidence", _CASE_MAX).encode()
     check_format(_format_of(data), CASE_FORMAT, f"evidence {path}")
     try:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.errors import ConfigError
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.support.text import VALID_NAME, is_valid_name
 
 if TYPE_CHECKING:
     from zeroconf.asyncio import AsyncServiceInfo
@@ -22,15 +23,12 @@ if TYPE_CHECKING:
 SERVICE = "_p2pfl._tcp.local."
 
 _LABEL_BYTES = 63
-_TXT_STRING_BYTES = 255
-"""Limit on `key=value` (RFC 6763, section 6.1)."""
-_TEXT = "1 to 64 printable characters in at most 249 bytes"
 _FIELDS = {
     "v": r"[A-Za-z0-9.]{1,16}",
     "node": r"[0-9a-f]{8,57}",
     "layout": r"[0-9a-f]{8,64}",
-    "swarm": _TEXT,
-    "name": _TEXT,
+    "swarm": VALID_NAME,
+    "name": VALID_NAME,
 }
 _KEYED = re.compile(r"key-[0-9a-f]{16}")
 
@@ -109,12 +107,9 @@ def parse_record(
 
 def _is_valid(key: str, value: str) -> bool:
     """Whether a field is well-formed and safe to print on a terminal."""
-    if _FIELDS[key] is not _TEXT:
+    if _FIELDS[key] is not VALID_NAME:
         return re.fullmatch(_FIELDS[key], value) is not None
-    # Only printable text is sure to have an encoding: a lone surrogate has none.
-    if not (0 < len(value) <= 64 and value.isprintable()):
-        return False
-    return len(f"{key}={value}".encode()) <= _TXT_STRING_BYTES
+    return is_valid_name(key, value)
 
 
 def keyed_name(tag: str) -> str:

@@ -15,11 +15,11 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import chunks
 from p2pfl.core.parameters.parameters import joined
 from p2pfl.errors import TaskError
-from p2pfl.learning.partition import RULES, Partition, Shard, shards, shifted
 from p2pfl.learning.validation import Arrays, checked_data, describe
 
 if TYPE_CHECKING:
     from p2pfl.learning.data.loader import Loader
+    from p2pfl.learning.partition import Partition, Shard
 
 Data: TypeAlias = "Arrays | Loader"
 
@@ -184,6 +184,8 @@ def labels(data: Data, partition: Partition) -> NDArray[Any]:
     Raises:
         TaskError: the data are a stream, which cannot be split.
     """
+    from p2pfl.learning.partition import RULES  # only a node with a shard needs it
+
     return data[1] if isinstance(data, tuple) else data.labels(RULES[partition.rule].by_class)
 
 
@@ -195,6 +197,8 @@ def shard_of(data: Data, shard: Shard | None, owners: NDArray[Any] | None = None
     """
     if shard is None:
         return data
+    from p2pfl.learning.partition import shards, shifted
+
     parts = shards(labels(data, shard.partition), shard.count, shard.partition, shard.seed, owners)
     mine = subset(data, parts[shard.index])
     if shard.partition.rule != "shift":

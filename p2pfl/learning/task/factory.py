@@ -16,13 +16,11 @@ from typing import TYPE_CHECKING, Any, cast
 import numpy as np
 
 from p2pfl.core.parameters import Layout
-from p2pfl.core.plan import Plan, private_plan
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.data.data import Data, Schema, as_arrays, count, digest_of, is_empty, subset
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
-from p2pfl.learning.partition import Shard
 from p2pfl.learning.seeding import numpy_seeded
 from p2pfl.learning.task.loading import (
     call_data,
@@ -38,6 +36,8 @@ from p2pfl.learning.validation import describe
 from p2pfl.ports import Learner, Reloadable
 
 if TYPE_CHECKING:
+    from p2pfl.core.plan import Plan
+    from p2pfl.learning.partition import Shard
     from p2pfl.learning.private.private import Mechanism
 
 _FOR_TORCH = ("loss", "step", "optimizer", "scheduler", "clip_norm", "shared")
@@ -142,10 +142,14 @@ class Prepared(LoadedTask):
         return cast(Learner, UserLearner(learner, task.path, self.swarm_seed, seed))
 
     def _plan(self, train: Data, mechanism: Mechanism | None = None) -> Plan | None:
-        if mechanism is not None and self.task.epochs:
+        if not self.task.epochs:
+            return None
+        from p2pfl.core.plan import Plan, private_plan
+
+        if mechanism is not None:
             return private_plan(self.task.epochs, mechanism.budget.config.steps)
         batches = math.ceil(count(train) / self.task.batch_size)
-        return Plan(self.task.epochs, batches) if self.task.epochs else None
+        return Plan(self.task.epochs, batches)
 
     def _check_private(self, model: Any) -> None:
         task = self.task

@@ -23,13 +23,13 @@ from p2pfl.learning.data.data import (
     shard_of,
     subset,
 )
-from p2pfl.learning.partition import OWNERS, Labels, Partition, Shard
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 
 if TYPE_CHECKING:
     from p2pfl.core.privacy.budget import Hashes
+    from p2pfl.learning.partition import Labels, Partition, Shard
 
 
 @contextmanager
@@ -101,6 +101,8 @@ def owners_of(task: Task, partition: Partition) -> Labels | None:
 
     It draws the same numbers as `train_data()`, so that the two can shuffle alike.
     """
+    from p2pfl.learning.partition import OWNERS  # only a node with a shard needs it
+
     if partition.rule != OWNERS or task.owners is None:
         return None
     with copy(task.generators).loading(), calling(task, "owners()"):

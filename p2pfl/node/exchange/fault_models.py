@@ -15,22 +15,18 @@ log = logging.getLogger(__name__)
 
 
 class FaultModelWatch:
-    """Compares the fault model of callers with this node's.
-
-    Args:
-        is_on: this node has no data, and the crash fault model.
+    """Compares the fault model of callers with that of a node without data, which is `crash`.
 
     Attributes:
         warnings: at most one sentence.
     """
 
-    def __init__(self, *, is_on: bool) -> None:
+    def __init__(self) -> None:
         self.warnings: list[str] = []
-        self._is_on = is_on
 
     def on_call(self, packet: Packet) -> None:
         """Warn once if the sender is in robust mode."""
-        if self._is_on and not self.warnings and packet.capabilities & Capability.ROBUST.value:
+        if not self.warnings and packet.capabilities & Capability.ROBUST.value:
             self.warnings.append(
                 f"'{packet.name}' runs with --fault-model byzantine and cannot mix with this "
                 "member; start this one with that option too"

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Set
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import partial
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -58,7 +59,6 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.node.exchange.calls import WAIT_MAX_S, pack_wait, unpack_wait
-from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import pack_degree
 from p2pfl.node.exchange.partners import SLOW, Partners
 from p2pfl.node.exchange.slow_line import SlowLine
@@ -70,6 +70,9 @@ from p2pfl.node.work import Spawn, drive
 from p2pfl.ports import Clock, Signer
 from p2pfl.support.frozen import replaced
 from p2pfl.support.registry import is_built_in
+
+if TYPE_CHECKING:
+    from p2pfl.node.exchange.moments import MomentSwaps
 
 _BACKOFF_MAX_S = 60.0
 _UNREACHABLE_BACKOFF_S, _NEVER_REPLIED_BACKOFF_S = 1.0, 60.0
@@ -107,7 +110,7 @@ class Initiator:
     throttle: Throttle
     peers: PeerTable
     rpc: Rpc
-    swaps: MomentSwaps
+    swaps: MomentSwaps | None
     clock: Clock
     rng: np.random.Generator
     spawn: Spawn
@@ -328,7 +331,7 @@ class Initiator:
                 self._record(exchange, settled[0], request, result)
             else:
                 await self._settle(exchange, request, result)
-            if isinstance(reply, Flow):
+            if isinstance(reply, Flow) and self.swaps is not None:
                 self.swaps.after_exchange(peer, request.payload)
             return Attempt.NOTHING if is_refused or isinstance(reply, Cancelled) else Attempt.MIXED
 

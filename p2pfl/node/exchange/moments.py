@@ -26,13 +26,9 @@ _BUSY_RETRY_S = 1.0
 
 @dataclass(kw_only=True)
 class MomentSwaps:
-    """Starts one swap at a time, and answers those of peers.
+    """Starts one swap at a time, and answers those of peers."""
 
-    Attributes:
-        moments: of the learner; None if it has none, or if they are not shared.
-    """
-
-    moments: SharedMoments | None
+    moments: SharedMoments
     peers: PeerTable
     rpc: Rpc
     rng: np.random.Generator
@@ -42,12 +38,10 @@ class MomentSwaps:
 
     def __post_init__(self) -> None:
         self._schedule = SliceSchedule(self.rpc.layout.size)
-        if self.moments is None:
-            self.rpc.announced &= ~Capability.MOMENTS.value
 
     def after_exchange(self, peer: str, sent: Encoded) -> None:
         """Swap a slice with a peer that has just mixed `sent`, if one is due."""
-        if self.moments is None or not self.peers.supports(peer, Capability.MOMENTS):
+        if not self.peers.supports(peer, Capability.MOMENTS):
             return
         self._schedule.on_exchange(sent)
         if not self._is_swapping and (at := self._schedule.take(self.rng)):
@@ -78,12 +72,8 @@ class MomentSwaps:
         if request.start + count > size:
             detail = f"moments end at {request.start + count}, expected at most {size}"
             return Refused(Reason.SHAPE, detail)
-        # not sharing is no fault of the peer, which may have heard an earlier start of this node
-        if (
-            self.moments is None
-            or not self.rpc.state.reply_cache.has_room(count)
-            or not self.rpc.throttle.can_afford(2 * count)
-        ):
+        has_room = self.rpc.state.reply_cache.has_room(count)
+        if not has_room or not self.rpc.throttle.can_afford(2 * count):
             return Busy(_BUSY_RETRY_S)
         return None
 
@@ -91,7 +81,6 @@ class MomentSwaps:
         """Keep an admitted request's moments; our own overwrite them as the reply's payload."""
         moments = self.moments
         payload = request.payload
-        assert moments is not None
 
         def step(at: slice) -> bool:
             own = moments.codes(slice(request.start + at.start, request.start + at.stop))

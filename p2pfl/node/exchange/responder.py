@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, get_args
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
@@ -49,7 +49,6 @@ from p2pfl.core.wire.messages import (
 )
 from p2pfl.node.exchange.calls import Calls, pack_wait
 from p2pfl.node.exchange.download import TEACHER_EXTENSION
-from p2pfl.node.exchange.fault_models import FaultModelWatch
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.uploads import Uploads
 from p2pfl.node.peers.documents import DocumentGossip
@@ -60,6 +59,9 @@ from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
 from p2pfl.ports import Checkpoint, Clock, HandlerResult, Relay, Response
+
+if TYPE_CHECKING:
+    from p2pfl.node.exchange.fault_models import FaultModelWatch
 
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S, _DOWNLOADING_RETRY_S = 0.05, 3.0
@@ -119,12 +121,14 @@ class Responder:
     teacher_for: Callable[[bytes], Checkpoint | None]
     is_leaving: bool = False
     _arriving: Counter[str] = field(default_factory=Counter)
-    fault_models: FaultModelWatch = field(init=False)
+    fault_models: FaultModelWatch | None = field(default=None, init=False)
     _rates: RateLimiter = field(init=False)
 
     def __post_init__(self) -> None:
-        is_watching = not self.rpc.learner.has_data and self.state.robust is None
-        self.fault_models = FaultModelWatch(is_on=is_watching)
+        if not self.rpc.learner.has_data and self.state.robust is None:
+            from p2pfl.node.exchange.fault_models import FaultModelWatch
+
+            self.fault_models = FaultModelWatch()
         limits = self.config.limits
         self._rates = RateLimiter(limits.requests_per_peer_per_s, limits.max_peers)
 
@@ -325,7 +329,8 @@ class Responder:
             # a node that only pulls may not be reachable yet, so it is not a member yet
             self.rpc.on_message(packet, (packet.address,))
             self.one_way.on_call(packet)
-            self.fault_models.on_call(packet)
+            if self.fault_models is not None:
+                self.fault_models.on_call(packet)
         reply: Body
         mixing: Mixing | None = None
         extensions = pack_wait(self.calls.waited_s(sender)) if isinstance(body, Exchange) else None

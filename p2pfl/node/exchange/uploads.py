@@ -19,7 +19,6 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.reachability import Reachability
-from p2pfl.core.wire import introduction
 from p2pfl.core.wire.messages import Busy, Exchange, Model, Packet, Reason, Refused
 
 _NEXT_EXCHANGE_S = 10.0
@@ -47,7 +46,11 @@ class Uploads:
 
     def on_other_layout(self, packet: Packet) -> None:
         """Note the model of a peer that is refused for it."""
-        if not self.has_data and (model := introduction.introduced(packet)):
+        if self.has_data:
+            return
+        from p2pfl.core.wire import introduction
+
+        if model := introduction.introduced(packet):
             put_bounded(self.introduced, packet.sender, model, _INTRODUCTIONS_KEPT)
 
     def on_exchange(self, peer: str, request: Exchange) -> Refused | Busy | None:

@@ -18,8 +18,7 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Layout
 from p2pfl.core.wire import VERSION
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.introduction import NO_MODEL
-from p2pfl.core.wire.messages import Packet, Reason, Refused, mismatch
+from p2pfl.core.wire.messages import NO_MODEL, Packet, Reason, Refused, mismatch
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
 from p2pfl.support.text import printable

@@ -26,7 +26,6 @@ from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.failure_detector import RETRY_ALONE_S, ProbeRequest
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.wire import introduction
 from p2pfl.core.wire.messages import Ack, Packet, Probe, Reason, Refused, Status
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import METERED_SILENCE_S, OneWayLinks
@@ -281,6 +280,10 @@ class Peering:
 
     async def _introduce_model(self, address: str, reply: Packet) -> bool:
         """Tell a member without data of our model if it refused that; True if it had none."""
+        if not isinstance(reply.body, Refused):
+            return False
+        from p2pfl.core.wire import introduction  # most nodes are never refused
+
         if not introduction.asks_for_introduction(reply):
             return False
         had_none = reply.layout == introduction.NO_MODEL

@@ -18,7 +18,6 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
 from p2pfl.core.results.seal import SITES_MAX, Seal
 from p2pfl.results.rules.ledger import Ledger
-from p2pfl.results.rules.namesakes import replaced_members
 from p2pfl.results.rules.roster import Roster, roll_call
 from p2pfl.support.wall_clock import elapsed_s
 
@@ -195,6 +194,10 @@ class RunAttendance:
         sites = {node: one.name for node, one in alike if one.has_data}
         here = {node: sites[node] for node in ledger.present() if node in sites}
         absent = {node: name for node, name in sites.items() if node not in here}
+        if not absent:
+            return here
+        from p2pfl.results.rules.namesakes import replaced_members
+
         replaced = replaced_members(
             absent, here, were_together=lambda *_: False, levels_of=self._levels_of
         )

@@ -26,7 +26,6 @@ from typing import NamedTuple
 from p2pfl.core.membership.peer_table import Peer, PeerTable
 from p2pfl.core.results.node_state import Denial, KnownMember, Retirement
 from p2pfl.core.results.provenance import DAY_S, Provenance
-from p2pfl.results.rules.namesakes import replaced_members
 
 GIVEN_UP_S = 7 * DAY_S
 """So long are a member's classes kept. Serving waits a day, which would not outlast a weekend."""
@@ -251,6 +250,8 @@ class MemberRecord:
             self._give_up_replaced()
 
     def _give_up_replaced(self) -> None:
+        from p2pfl.results.rules.namesakes import replaced_members  # only an absence needs it
+
         known = self.known
         absent = {node: known[node].name for node in self.away - self.here}
         # after a restart, those who were here have a moment to be found

@@ -9,7 +9,6 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Site, Unsigned, Why
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.results.rules.contributors import is_quorum
-from p2pfl.results.rules.namesakes import replaced_members
 from p2pfl.results.rules.statement import Statement
 
 
@@ -94,6 +93,10 @@ def roll_call(
             paused[node] = statement.name
     present = {site.node: site.name for site in sites} | unable
     absent = {node: name for node, name in expected.items() if node not in present}
+    if not absent:
+        return Roster(tuple(sites), paused, unable, {})
+    from p2pfl.results.rules.namesakes import replaced_members
+
     replaced = replaced_members(
         absent,
         present,
