@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.cycle.cues import Cues, heeding
+from p2pfl.core.cycle.cues import Cues, cues_for, heeding
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import TaskError
@@ -371,7 +371,7 @@ class NumpyLearner(Learner):
         if self._mechanism is not None:
             return self._private_steps(self._mechanism, weights, steps)
         z, rows = weights.copy(), self._batches.next(steps)
-        goes_on = heeding(self.cues, z)
+        goes_on = heeding(cues_for(self.cues, weights), z)
         losses = sgd_steps(
             self._model, self._task, self._train, rows, z, momentum, self._teacher, goes_on
         )

@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 from sklearn.base import is_classifier
 
-from p2pfl.core.cycle.cues import Cues, Follow
+from p2pfl.core.cycle.cues import Cues, Follow, cues_for
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.core.update.ceiling import adam_headroom, sgd_headroom
@@ -143,10 +143,11 @@ class SklearnLearner(Learner):
         self._load(weights)
         (x, y), batches = self._train, self._batches.next(steps)
         pushes = {} if momentum is None else self.layout.views(momentum)
+        cues = cues_for(self.cues, weights)
         with np.errstate(all="ignore"):
             loss, _ = self._predict(x[batches.ravel()], y[batches.ravel()])
             for done, rows in enumerate(batches):
-                if done and self.cues is not None and not self.cues.heed(self._move):
+                if done and cues is not None and not cues.heed(self._move):
                     steps = done
                     break
                 try:

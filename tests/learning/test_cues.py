@@ -9,12 +9,14 @@ import numpy as np
 import pytest
 
 from p2pfl.config import PrivacyConfig
+from p2pfl.core.parameters import read_only
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.core.update.base import Base
 from p2pfl.core.update.ceiling import ADAM_CEILING
 from p2pfl.learning.numpy_learner import NumpyLearner
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import build_learner, find_task, prepare
+from p2pfl.ports import with_defaults
 from tests.products.tables import made_up
 
 
@@ -51,12 +53,35 @@ def test_steps_go_on_from_a_flow_until_a_call_and_their_update_leaves_the_flow_o
             learner.cues.on_flow(b"")
 
     learner.cues.between_steps = after_step
-    update = learner.step(start.weights, 10, None)
+    update = learner.step(read_only(start.weights), 10, None)
 
     before = twin.step(twin.initial(), 2, None).delta
     after = twin.step(0.5 * twin.initial() + before, 3, None).delta
     assert update.steps == 5
     np.testing.assert_allclose(update.delta, before + after, atol=1e-4)
+
+
+@pytest.mark.parametrize("make", [numpy_task, table, estimator])
+def test_an_own_learner_that_passes_other_weights_on_gets_no_flow_into_its_update(make, tmp_path):
+    class Own:
+        def __init__(self, inner):
+            self.inner = inner
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+        def step(self, weights, steps, momentum):
+            return self.inner.step(np.clip(weights, -5, 5), steps, momentum)
+
+    learner, twin = with_defaults(Own(make(tmp_path))), Own(make(tmp_path))
+    start = Base()
+    start.weights = learner.initial()
+    learner.cues.follow = partial(start.follow, 0.5 * learner.initial())
+    learner.cues.on_flow(b"")
+
+    update = learner.step(read_only(start.weights), 3, None)
+
+    np.testing.assert_array_equal(update.delta, twin.step(twin.initial(), 3, None).delta)
 
 
 def test_private_steps_and_a_subclass_take_their_whole_cycle():

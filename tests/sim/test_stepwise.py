@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 import pytest
 
+from p2pfl.core.parameters import read_only
 from p2pfl.core.update.base import Base
 from p2pfl.learning.simulated.batched import BatchedLearner, BatchedTrainer
 from p2pfl.learning.task import build_learner, find_task
@@ -91,7 +92,7 @@ def cued(learner, flows, call):
             x[:] *= 0.5
             learner.cues.on_flow(b"")
 
-    return start.weights, during_step
+    return read_only(start.weights), during_step
 
 
 @pytest.mark.parametrize("name", ["digits-numpy", pytest.param("digits", marks=pytest.mark.slow)])

@@ -103,6 +103,13 @@ class Cues:
         return lambda at: bool(changed[at.start // unit : -(-at.stop // unit)].any())
 
 
+def cues_for(cues: Cues | None, start: Vector) -> Cues | None:
+    """Return the cues for steps from these weights; None unless they are the node's, read-only."""
+    # An own learner may pass a copy to the one that it wraps. Flows would not move that copy, and
+    # so they would end up in the update.
+    return None if start.flags.writeable else cues
+
+
 def heeding(cues: Cues | None, weights: Vector) -> Callable[[], bool] | None:
     """Return `Cues.heed` for steps that change these (d,) weights in place; None without cues."""
     return None if cues is None else partial(cues.heed, partial(_move, weights))

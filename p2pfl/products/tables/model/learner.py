@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import TableConfig
-from p2pfl.core.cycle.cues import Cues, heeding
+from p2pfl.core.cycle.cues import Cues, cues_for, heeding
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
@@ -150,7 +150,7 @@ class TableLearner(Learner):
         z = weights.copy()
         with np.errstate(all="ignore"):
             if self.mechanism is None:
-                losses = self._steps(z, steps, momentum)
+                losses = self._steps(z, steps, momentum, cues_for(self.cues, weights))
             else:
                 losses = self._private_steps(z, steps, self.mechanism)
         z[np.abs(z) < _TINY] = _TINY
@@ -213,7 +213,7 @@ class TableLearner(Learner):
             self.class_rows = np.where(rows > 0, np.maximum(rows, _FEW_ROWS), 0)
         self._batches = Batches(len(train), self._batch_rows, self._rng)
 
-    def _steps(self, z: Vector, steps: int, momentum: Vector | None) -> Sum:
+    def _steps(self, z: Vector, steps: int, momentum: Vector | None, cues: Cues | None) -> Sum:
         """Change `z` in place, and return the loss before each step."""
         examples = self.examples
         if self._adapts_rate:
@@ -225,7 +225,7 @@ class TableLearner(Learner):
         gradient_views = self.layout.views(gradient)
         kept = self._kept_share(views)
         losses = np.empty(steps)
-        goes_on = heeding(self.cues, z)
+        goes_on = heeding(cues, z)
         for step, batch in enumerate(_batches(examples, rows)):
             if step and goes_on is not None and not goes_on():
                 losses = losses[:step]
