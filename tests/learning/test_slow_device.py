@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from p2pfl.core.parameters import read_only
 from p2pfl.errors import LearnerError
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.slow_device import SlowDevice
@@ -45,5 +46,5 @@ def test_a_call_ends_the_cycle_of_a_slow_torch_learner_after_its_present_step() 
     inner = build_learner(find_task("digits"), swarm="slow", seed=0)
     slow = SlowDevice(inner, 0.25, lambda: sum(waited), wait)
     slow.cues.follow = lambda at: START
-    assert slow.step(slow.initial(), 8, None).steps == 3
+    assert slow.step(read_only(slow.initial()), 8, None).steps == 3
     assert waited == [0.25] * 3

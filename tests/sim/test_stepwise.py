@@ -42,7 +42,7 @@ def cycle():
             x[:] *= 0.5
             learner.cues.on_flow(b"")
 
-    return learner, start.weights, during_step
+    return learner, read_only(start.weights), during_step
 
 
 def test_flows_and_calls_have_the_effect_that_they_have_on_a_device():

@@ -30,7 +30,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from p2pfl.core.cycle.cues import Cues
+from p2pfl.core.cycle.cues import Cues, cues_for
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import Plan, private_plan
@@ -312,6 +312,7 @@ class TorchLearner(Learner):
         self._follow_teacher()
         self._load(weights)
         descend = None if momentum is None else self._weights.descent(momentum)
+        cues = cues_for(self.cues, weights)
         optimizer = self._optimizer
         shared = set(map(id, self._weights.parameters()))
         rates = []
@@ -335,7 +336,9 @@ class TorchLearner(Learner):
                         descend(push := min(rates[-1], self._peak_rate or rates[0]))
                         pushed += push
                     self._has_run_dry = self._feed is not None and not self._feed.has_batch()
-                    if self._has_run_dry or (done < steps and not self._heed_cues()):
+                    if self._has_run_dry:
+                        break
+                    if done < steps and cues is not None and not cues.heed(self._weights.move):
                         break
             self._peak_rate = max(self._peak_rate, *rates)
             self.headroom = headroom_of(optimizer.inner, shared)
@@ -389,10 +392,6 @@ class TorchLearner(Learner):
             is_whole = self._uncounted <= len(labels)  # until then, the last count holds too
             self.class_rows = self._counted if is_whole else np.maximum(rows, self._counted)
         self._uncounted -= len(labels)
-
-    def _heed_cues(self) -> bool:
-        """Take in the flows that have arrived; False if the cycle is to end instead."""
-        return self.cues is None or self.cues.heed(self._weights.move)
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Measure `weights`, (d,) float32, on the test data; `metrics.py` lists the figures."""

@@ -5,6 +5,7 @@ from functools import partial
 import numpy as np
 import pytest
 
+from p2pfl.core.parameters import read_only
 from p2pfl.core.update.base import Base
 from tests.learning.pytorch.test_learner import learner
 
@@ -14,7 +15,7 @@ def in_a_cycle():
     made = learner()
     x, start = made.initial(), Base(made.initial())
     made.cues.follow = partial(start.follow, x)
-    return made, x, start.weights
+    return made, x, read_only(start.weights)
 
 
 @pytest.mark.parametrize(("is_called", "steps"), [(False, 5), (True, 1)])
