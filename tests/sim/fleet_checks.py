@@ -19,7 +19,7 @@ import numpy as np
 from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import SEALED
 from p2pfl.node.status import describe
-from tests.sim.fleet_models import updates_in
+from tests.sim.fleet_models import UPDATES_MAX, updates_in
 
 TRAINED_UPDATES = 10
 """Fewer may be lost unsaid, as are the last ones of a device that falls asleep."""
@@ -100,6 +100,7 @@ class Checks:
         self._log, self._tell = log, tell
         self._seen = {}
         self._ran_at = {}
+        self._unsaved = np.zeros(UPDATES_MAX, bool)
 
     def record(self, place, event):
         self.events.append((place, type(event).__name__))
@@ -127,6 +128,9 @@ class Checks:
         self.memory[host].decisions.add(ruling)
 
     def on_power_cut(self, host, now):
+        saved = host.disk.load()
+        unsaved = self._seen[host].updates
+        self._unsaved |= unsaved if saved is None else unsaved & ~updates_in(saved.weights)
         memory = self.memory[host]
         memory.owed = [(at, lost) for at, lost in memory.owed if at < now - WRITING_S]
 
@@ -198,7 +202,8 @@ class Checks:
                 "exports": updates_in(host.disk.choose().saved.weights),
             }
             for verb, model in models.items():
-                if 2 * (model & own).sum() < model.sum():
+                # by docs/seals.md, a kept model may have updates that a crash has cost
+                if 2 * (model & (own | self._unsaved)).sum() < model.sum():
                     self.fail(f"d{host.place} {verb} another training: {self._log.text(model)}")
                 self._check_restore(host, verb, model, known)
             self._check_rulings(host, status, members, known)
