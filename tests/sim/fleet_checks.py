@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from p2pfl.core.events import Notice
 from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import SEALED
 from p2pfl.node.status import describe
@@ -87,7 +88,7 @@ class Checks:
     """Follows the models and the decisions of a world's devices; it is the world's `Recorder`.
 
     Attributes:
-        restoring: the running host whose next replacement is a restore by its operator.
+        restoring: the running host that has been told to restore, until it has done so.
     """
 
     def __init__(self, log, tell):
@@ -104,6 +105,13 @@ class Checks:
 
     def record(self, place, event):
         self.events.append((place, type(event).__name__))
+        # a catch-up may come between the command and the restore, so only the journal tells which
+        if (
+            type(event) is Notice
+            and event.kind == "replaced"
+            and event.detail.startswith("model '")
+        ):
+            self.look_at(self.restoring, self._log.clock(), is_restored=True)
 
     def on_down(self, place): ...
     def on_resume(self, place): ...
@@ -134,7 +142,7 @@ class Checks:
         memory = self.memory[host]
         memory.owed = [(at, lost) for at, lost in memory.owed if at < now - WRITING_S]
 
-    def look_at(self, host, now):
+    def look_at(self, host, now, *, is_restored=False):
         """Notice if a node's model has been replaced."""
         self._ran_at[host.disk.node] = now
         before, state = self._seen.get(host), host.node.state
@@ -149,7 +157,7 @@ class Checks:
             return
         old, new = (f"{self._log.text(one.updates)} ({one.steps} steps)" for one in (before, after))
         self._tell(f"  d{host.place} replaces {old} by {new}")
-        if self.restoring is host:
+        if is_restored:
             self.restoring = None
             self.on_restore(host, after.updates & (self._log.at <= before.at), before.updates, now)
             return

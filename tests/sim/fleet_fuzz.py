@@ -123,10 +123,6 @@ class Fleet:
     async def _watch(self):
         while True:
             await asyncio.sleep(LOOK_EVERY_S)
-            if (
-                self.checks.restoring
-            ):  # or its peers would seem to follow a restore that was not made
-                self.checks.look_at(self.checks.restoring, self.now)
             for host in self._hosts(Presence.UP):
                 self.checks.look_at(host, self.now)
 
@@ -317,7 +313,6 @@ class Fleet:
         except ConfigError as error:
             self._tell(f"d{host.place} refuses: {error}")
         else:
-            self.checks.look_at(host, self.now)
             if self.checks.restoring:
                 self.checks.fail(f"d{host.place} has not replaced its model")
         self.checks.restoring = None

@@ -35,13 +35,13 @@ class UpdateLog:
         self.at = np.full(UPDATES_MAX, np.inf)
         self.last_model = {}
         self._before_beginning = {}
-        self._clock = clock
+        self.clock = clock
 
     def add(self, host, weights):
         place = self.count
         self.count += 1
         self.device[place], self.node[place] = host.place, host.disk.node
-        self.at[place] = self._clock()
+        self.at[place] = self.clock()
         if not weights.any() and host.disk.node in self.last_model:
             self._before_beginning[place] = self.history_of(self.last_model[host.disk.node])
         return place
