@@ -18,7 +18,7 @@ import numpy as np
 
 from p2pfl.core.events import Notice
 from p2pfl.core.generations import steps_of
-from p2pfl.core.results.provenance import SEALED
+from p2pfl.core.results.provenance import SEALED, SHARED
 from p2pfl.node.status import describe
 from tests.sim.fleet_models import UPDATES_MAX, updates_in
 
@@ -196,7 +196,14 @@ class Checks:
         log = self._log
         is_named = np.isin(log.node, list(served.provenance.contributors))
         trainers = log.device[updates_in(served.weights) & is_named]
-        if (hidden := np.setdiff1d(trainers, log.device[updates_in(result.weights)])).size:
+        sealed = log.device[updates_in(result.weights)]
+        # by docs/which-model.md, neither need cover two trainings that met while members are away
+        if (
+            served.name == SHARED
+            and not np.isin(sealed, log.device[updates_in(served.weights)]).all()
+        ):
+            return
+        if (hidden := np.setdiff1d(trainers, sealed)).size:
             self.fail(f"d{host.place} takes a seal for its result, which lacks d{hidden[0]}")
 
     async def after_calm(self, members, now):
