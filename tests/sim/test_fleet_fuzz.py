@@ -8,7 +8,7 @@ from p2pfl.core.results import provenance
 from p2pfl.core.results.origin import Relation
 from p2pfl.results import origins
 from p2pfl.results.replacements import Replacements
-from p2pfl.results.rules import members
+from p2pfl.results.rules import namesakes
 from p2pfl.results.spreading import Spreading
 from tests.sim import fleet_fuzz
 from tests.sim.fuzz import report
@@ -49,7 +49,7 @@ PLANTED = {
     "for not retired": (26, Spreading, "extensions_for", lambda *_: {}),
     "has not kept what it lost": (42, Replacements, "add", lambda *_: None),
     "what a restore has discarded": (100, origins.Origin, "restored", lambda self, *_, **__: self),
-    "does not keep the class": (44, members, "replaced_members", replacing_by_name),
+    "does not keep the class": (44, namesakes, "replaced_members", replacing_by_name),
 }
 
 
