@@ -117,10 +117,10 @@ async def test_a_slow_line_is_never_idle_and_no_model_goes_to_a_sleeper(swarm):
     swarm.memories["a1"].events.clear()
     since = node.clock()
     await asyncio.sleep(4)
+    exchanges = swarm.memories["a1"].of(Exchanged)
     # one that began just as the peer fell asleep takes about a second to time out
-    exchanges = [one for one in swarm.memories["a1"].of(Exchanged) if one.at - one.seconds >= since]
-    assert sleeper.id not in {one.peer for one in exchanges}
-    assert sum(one.seconds for one in exchanges) == pytest.approx(4, rel=0.1)
+    assert sleeper.id not in {one.peer for one in exchanges if one.at - one.seconds >= since}
+    assert sum(min(one.seconds, one.at - since) for one in exchanges) == pytest.approx(4, rel=0.1)
 
 
 @virtual(latency_s=0.002)

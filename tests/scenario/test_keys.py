@@ -79,6 +79,7 @@ NODE_CHANGES = {
     RESTART: "checkpoint_every_s=0.1",
     f"{RESTART} checkpoint_every_s=0.1": "checkpoint_bytes_per_day=1e3",
     SLEEPER: "gossip.staleness_exponent=0 gossip.fresh_cycles=99 gossip.staleness_rule=plain",
+    "compute={distribution='factors',factors=[1,4]} duration.seconds=3": "train.wait_for_slow=true",
     "task.size=20000": "throttle.rate_bytes_per_s=65536 gossip.part=0.5",
     "status.enabled=true": "status.reports_per_message=0",
     "network.latency_s=0.1 duration.seconds=1.5": """
