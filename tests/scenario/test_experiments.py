@@ -275,9 +275,13 @@ def test_a_sweep_shows_a_baseline_in_the_cells_that_ask_for_it(monkeypatch):
     assert last["False"]["fedavg_loss"] == ""
     loss = float(last["True"]["fedavg_loss"])
     assert loss < float(last["True"]["mean_loss"]), "these nodes never mix"
+    # the figure is a mean over the end of the run, whichever samples the curve has
+    summaries = (json.loads(path.read_text()) for path in Path("out/runs").glob("*/summary.json"))
+    (figure,) = filter(None, (one["figures"]["fedavg_loss"] for one in summaries))
+    assert figure == pytest.approx(loss, rel=0.1)
     for table in (printed, Path("out/table.md").read_text("utf-8")):
         (line,) = (line for line in table.splitlines() if "vs FedAvg" in line)
-        assert f"{loss:.4g}" in line
+        assert f"{figure:.4g}" in line
 
 
 @pytest.mark.parametrize(
