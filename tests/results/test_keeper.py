@@ -285,6 +285,7 @@ def loop_of(classes):
     loop = learner(classes)
     step = loop.step
     loop.is_loop, loop.evaluation_steps = True, None
+    loop.cues = None  # a loop with cues waits for the end of its cycle itself
     loop.step = lambda weights, steps, drift: step(weights, 25, drift)
     return loop
 
