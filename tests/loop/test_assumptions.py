@@ -472,7 +472,7 @@ def test_by_default_the_steps_of_a_game_are_averaged(loops, takes_turns, beta, a
 def test_by_default_a_game_gossips_without_momentum(loops, turns, beta, train, momentum):
     def program():
         players = nn.ParameterDict({"a": torch.zeros(1), "b": torch.zeros(1)})
-        optimizers = {n: torch.optim.Adam([one], 0.1, (beta, 0.999)) for n, one in players.items()}
+        optimizers = {n: torch.optim.Adam([one], 1e-3, (beta, 0.999)) for n, one in players.items()}
         with join(players, list(optimizers.values()), train=train) as swarm:
             meet(swarm)
             for turn in turns:
