@@ -210,7 +210,8 @@ def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, f
         ("0.12.0", ["remedies"]),
         ("0.13.0", ["absences"]),
         ("0.14.0", ["drift correction"]),
-        ("0.15.0", []),
+        ("0.15.0", ["momentum and timing"]),
+        ("0.16.0", []),
     ],
 )
 def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected):
@@ -235,12 +236,15 @@ def test_runs_of_0_15_are_repeated_if_their_result_was_corrected(tmp_path, chang
     assert not outdated(tmp_path, [run], {run.id: old | {"figures": {"offline_share": None}}})
 
 
-@pytest.mark.parametrize("change", ["preset=ad-psgd", "train.drift_correction=false"])
-def test_kept_runs_that_had_no_drift_correction_are_not_said_to_have_it(change):
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [("preset=ad-psgd", []), ("train.drift_correction=false", ["momentum and timing"])],
+)
+def test_kept_runs_that_had_no_drift_correction_are_not_said_to_have_it(change, expected):
     sweep = plan_sweep("apart.py", [change])
     summary = {"versions": {"p2pfl": "0.14.0"}, "figures": {}, "wall_s": 1, "ok": True}
     (row,) = sweep_table.rows(sweep, {run.id: summary for run in sweep.runs})
-    assert row.notes == ()
+    assert all(words in note for words, note in zip(expected, row.notes, strict=True))
 
 
 @pytest.mark.slow

@@ -204,6 +204,11 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             said.append(
                 "runs of 0.14 gossip with the drift correction; a new --out computes them anew"
             )
+        elif any(is_before((0, 16), one) and _has_update_rule(cell, one) for one in summaries):
+            said.append(
+                "runs before 0.16 gossip with an earlier momentum and timing; a new --out computes "
+                "them anew"
+            )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
             said.append(f"its nodes did exactly the same as with {twin}")
@@ -222,11 +227,14 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
 
 def _had_drift_correction(cell: Cell, summary: Summary) -> bool:
     """Whether a run has the drift correction only because it was the default before 0.15."""
-    node = cell.scenario.node
-    # ad-psgd, privacy and robust mode take plain steps, and had no correction either
-    is_by_default = node.train.is_auto("drift_correction") and node.momentum > 0
+    is_by_default = cell.scenario.node.train.is_auto("drift_correction")
+    return is_before((0, 15), summary) and is_by_default and _has_update_rule(cell, summary)
+
+
+def _has_update_rule(cell: Cell, summary: Summary) -> bool:
+    """Whether a run gossips with the update rule; ad-psgd, privacy and robust mode do not."""
     is_by_epochs = "ended_s" in summary and cell.scenario.program is None
-    return is_before((0, 15), summary) and is_by_default and not is_by_epochs
+    return cell.scenario.node.momentum > 0 and not is_by_epochs
 
 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:
