@@ -197,11 +197,9 @@ class Checks:
         is_named = np.isin(log.node, list(served.provenance.contributors))
         trainers = log.device[updates_in(served.weights) & is_named]
         sealed = log.device[updates_in(result.weights)]
+        sealers, sharers = (set(log.node[updates_in(one.weights)]) for one in (result, served))
         # by docs/which-model.md, neither need cover two trainings that met while members are away
-        if (
-            served.name == SHARED
-            and not np.isin(sealed, log.device[updates_in(served.weights)]).all()
-        ):
+        if served.name == SHARED and not sealers <= sharers:
             return
         if (hidden := np.setdiff1d(trainers, sealed)).size:
             self.fail(f"d{host.place} takes a seal for its result, which lacks d{hidden[0]}")
@@ -286,7 +284,9 @@ class Checks:
     def _check_classes(self, host, members, known):
         log = self._log
         last_ids = dict(zip(log.device[: log.count].tolist(), log.node, strict=False))
-        for device in last_ids.keys() - {one.place for one in members} - host.node.learner.taught:
+        # a model that was begun anew while a device was away has never known its class
+        trainers = set(log.device[updates_in(host.node.state.x)].tolist())
+        for device in trainers - {one.place for one in members} - host.node.learner.taught:
             retired = self._rulings.get(("retired", last_ids[device]))
             denied = self._rulings.get(("denied", last_ids[device]))
             is_member = retired in known and not retired.holds
