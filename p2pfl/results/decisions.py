@@ -54,7 +54,7 @@ class Decisions:
         return Denying(self._node, self._shared)
 
     async def save_news(self) -> None:
-        """Write a checkpoint if the denials have changed since the last call."""
+        """Write checkpoints if the denials have changed since the last call."""
         if self._record.denials:
             await self.denying.save_news()
 

@@ -102,10 +102,11 @@ class Denying:
         self._has_news = True
 
     async def save_news(self) -> None:
-        """Write a checkpoint after a change, or a crash would let a denied member in for a time."""
+        """Write checkpoints after a change, or a crash would let a denied member in for a time."""
         if self._has_news:
             self._has_news = False
-            await self._node.checkpointer.save()
+            for _ in range(2):  # a node falls back to the previous one if the newest is damaged
+                await self._node.checkpointer.save()
 
     def decide(self, member: str, name: str, *, is_lifted: bool) -> None:
         """Deny a member, or lift its denial.

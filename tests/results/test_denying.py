@@ -70,6 +70,19 @@ def test_it_survives_a_crash_of_a_node_that_was_only_told_and_reaches_a_newcomer
     play(story)
 
 
+def test_it_survives_damage_to_the_newest_checkpoint():
+    async def story(world, a, b, c, d):
+        await deny_at(a, "c")
+        await asyncio.sleep(1)
+        world.kill(a)
+        world.kill(b)
+        b.disk.newest = None
+        world.start(b)
+        assert denied(b) == ["c"]
+
+    play(story)
+
+
 def test_a_node_that_slept_through_the_allowance_does_not_undo_it_even_if_its_clock_is_ahead():
     async def story(world, a, b, c, d):
         a.node.keeper.shared.today = lambda: 2e9
