@@ -38,13 +38,8 @@ async def retire(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     check_right(node, "retire", member)
     await keeper.decisions.retiring.retire(member, names.of(member))
     await node.prepare_export()
-    return {
-        "node": member,
-        "name": names.of(member),
-        "fading_classes": absences.only_of(member),
-        "run_members": node.sealer.sealing.members if node.sealer else 0,
-        **keeper.decisions.retiring.spreading.reach(),
-    }
+    reach = keeper.decisions.retiring.spreading.reach()
+    return _without(node, absences, member, names.of(member)) | reach
 
 
 async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
@@ -71,14 +66,8 @@ async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     await denying.spreading.wait_for_peers()
     if member not in keeper.denials():
         raise ConfigError(_overruled(keeper, member, "allowed"))
-    return {
-        "node": member,
-        "name": names.of(member),
-        "fading_classes": absences.only_of(member),
-        "run_members": node.sealer.sealing.members if node.sealer else 0,
-        "cut_off": cut_off,
-        **denying.spreading.reach(),
-    }
+    reach = {"cut_off": cut_off, **denying.spreading.reach()}
+    return _without(node, absences, member, names.of(member)) | reach
 
 
 async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
@@ -124,6 +113,16 @@ async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     }
 
 
+def _without(node: Node, absences: Absences, member: str, name: str) -> dict[str, Any]:
+    """Describe a member, and what the swarm loses with it."""
+    return {
+        "node": member,
+        "name": name,
+        "fading_classes": absences.only_of(member),
+        "run_members": node.sealer.sealing.members if node.sealer else 0,
+    }
+
+
 def _in_gossip(node: Node, verb: str, *, is_study: bool) -> tuple[Keeper, Absences]:
     """Return the parts that a decision needs, or raise `ConfigError` if the mode has none."""
     if is_study or node.config.study:
@@ -146,7 +145,9 @@ def _in_gossip(node: Node, verb: str, *, is_study: bool) -> tuple[Keeper, Absenc
             f"only gossip can {verb} a member, and not a run by epochs or a lockstep; "
             + (wait if verb == "retire" else fix)
         )
-    if has_other_modes(node):
+    # a node that gossips with its own data waits for the absent, whatever other members do
+    ends_own_wait = verb == "retire" and node.learner.has_data
+    if has_other_modes(node) and not ends_own_wait:
         raise ConfigError(
             "members of this swarm run by epochs, in lockstep or in robust mode, where none can "
             f"{verb} another; " + ("see their status" if verb == "retire" else fix)

@@ -201,7 +201,7 @@ def _classes(classes: list[int | str]) -> str:
 def _doubts(answer: Mapping[str, Any], if_unable: str) -> Iterator[str]:
     """Say who may not know; `if_unable` has `{}` for the members that cannot follow."""
     if names := list_text(answer["unable"], _SHOWN):
-        yield f"an earlier p2pfl cannot follow, {if_unable.format(names)}"
+        yield f"an earlier p2pfl or another mode cannot follow, {if_unable.format(names)}"
     if names := list_text(answer["pending"], _SHOWN):
         yield f"not yet confirmed by {names}; leave this node running, and it passes it on"
     if names := list_text(answer["indirect"], _SHOWN):

@@ -133,6 +133,18 @@ def test_a_run_with_members_ends_at_once_and_says_who_was_retired():
 
 
 @pytest.mark.slow
+def test_a_robust_member_keeps_no_other_from_retiring_and_is_named():
+    async def story(world, a, b, c, d):
+        b.node.rpc.announced &= ~Capability.RETIREMENTS.value
+        b.node.rpc.announced |= Capability.ROBUST.value
+        await world.stop(c)
+        await asyncio.sleep(2)
+        return (await retire_at(a, "c"))["unable"], retired(a)
+
+    assert play(story) == (["b"], ["c"])
+
+
+@pytest.mark.slow
 def test_an_earlier_release_is_named_and_unknown_classes_are_not_guessed():
     async def story(world, a, b, c, d):
         b.node.rpc.announced &= ~Capability.RETIREMENTS.value
