@@ -274,7 +274,7 @@ def _with_earlier_sharing(config: DeviceConfig, *, must_share: bool) -> DeviceCo
             return config
         log.warning("--no-share-stats holds as at the last start; --share-stats ends that")
     except StateError:
-        if must_share:
+        if must_share or _has_run_by_epochs(config, path):
             return config
         log.warning(
             "%s is damaged or cannot be read, so the last start may have had --no-share-stats; "
@@ -284,14 +284,21 @@ def _with_earlier_sharing(config: DeviceConfig, *, must_share: bool) -> DeviceCo
     return config.model_copy(update={"table": TableConfig(share_stats=False)})
 
 
+def _has_run_by_epochs(config: DeviceConfig, path: Path) -> bool:
+    """Without privacy, `--no-share-stats` rules such a run out, and would take the node from it."""
+    found = None if config.privacy.is_on else newest(path, training=False)
+    return found is not None and bool(found.saved.provenance.progress)
+
+
 def _has_withheld(stored: dict[str, Any], file: Path) -> bool:
     """Read that from the options of a task or a table.
 
     Raises:
-        StateError: a key is unknown, so it may be the one that has said so.
+        StateError: the key that has said so is garbled, or may be.
     """
-    if stored.keys() - {*_STORED, "table", "split", "source"}:
-        raise StateError(f"{file} has an unknown key")
+    others = (one for key, one in stored.items() if key != "table" and isinstance(one, dict))
+    if any("share_stats" in one for one in others):
+        raise StateError(f"{file} has a garbled key")
     try:
         return not TableConfig.model_validate(stored.get("table", {})).share_stats
     except ValidationError:

@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, Protocol
+from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from pydantic import BaseModel, ConfigDict
 
@@ -92,8 +92,7 @@ class Protection(BaseModel):
         changes: those that `change_protection` allowed, with their times.
     """
 
-    # a key whose name is garbled must not fall back to its default, which protects less
-    model_config = ConfigDict(frozen=True, extra="forbid")
+    model_config = ConfigDict(frozen=True)
 
     format: int = FORMAT
     access: Literal["open", "key", "certificate", "unknown"]
@@ -612,7 +611,7 @@ def _read(path: Path) -> Protection | None:
     try:
         fields = json.loads(read_bounded(file))
         if (found := fields["format"]) in (FORMAT, ROSTER_FORMAT):
-            return Protection.model_validate(fields)
+            return _parsed(fields, path)
     except FileNotFoundError:
         return None
     except PermissionError:
@@ -625,6 +624,33 @@ def _read(path: Path) -> Protection | None:
     raise StateError(
         f"{file} has format {found}, and this p2pfl reads up to {ROSTER_FORMAT}; upgrade p2pfl"
     )
+
+
+def _parsed(fields: dict[str, Any], path: Path) -> Protection:
+    """Read the file's entries, so that a garbled key does not pass for a lack of protection.
+
+    Raises:
+        ValueError: they are invalid, or have lost what a start must be compared with.
+    """
+    if not fields.keys() - Protection.model_fields.keys():
+        return Protection.model_validate(fields)
+    from p2pfl.lan.storage.garbled_keys import ungarbled
+
+    fields = ungarbled(fields, Protection.model_fields, path / PROTECTION)
+    stored = Protection.model_validate(fields)
+    lost = Protection.model_fields.keys() - fields.keys()
+    has_budget = stored.ledger or (stored.privacy is not None and stored.privacy.is_on)
+    if has_budget and lost & {"privacy", "ledger"}:
+        raise ValueError("the budget is lost")
+    if stored.format == ROSTER_FORMAT and "roster" in lost:
+        raise ValueError("the roster is lost")
+    if stored.access != "open" and "tag" in lost:
+        stored = stored.model_copy(update={"tag": _inferred(path).tag})
+        if stored.tag is None:
+            raise ValueError("the tag is lost")
+    if "is_robust" in lost:  # the file has no other flag
+        stored = stored.model_copy(update={"is_robust": any(v is True for v in fields.values())})
+    return stored
 
 
 def _inferred(path: Path) -> Protection:

@@ -34,8 +34,8 @@ REQUEST = "export-request"
 FINISH_REQUEST = "finish-request"
 RETIRE_REQUEST = "retire-request"
 DENY_REQUEST = "deny-request"
-RESTORE_REQUEST = "restore-request"
 """Its question is `deny` or `allow`, a space, and the member."""
+RESTORE_REQUEST = "restore-request"
 _NOTE = "namesake-{}.json"
 FORMAT = 1
 _NAMESAKES_POLL_S = 5.0
@@ -67,12 +67,17 @@ def read_task(directory: Path) -> dict[str, Any]:
     except OSError as error:
         raise StateError(f"{path} cannot be read: {error.strerror}") from None
     except (ValueError, TypeError, RecursionError):
-        raise StateError(
-            f"{path} is damaged; put back a copy, or delete it and give the node all its earlier "
-            "options again, such as --ignore and --no-share-stats"
-        ) from None
+        raise damaged_task(directory) from None
     _check_format(path, values.pop("format", FORMAT))
     return values
+
+
+def damaged_task(directory: Path) -> StateError:
+    """Return the error for stored options that cannot be read."""
+    return StateError(
+        f"{directory / TASK} is damaged; put back a copy, or delete it and give the node all its "
+        "earlier options again, such as --ignore and --no-share-stats"
+    )
 
 
 def load_task(directory: Path) -> dict[str, Any]:

@@ -13,19 +13,21 @@ rows to the ids of a roster. It starts with no model, statistic or document of t
 from __future__ import annotations
 
 import json
+import logging
 import os
 import shutil
 from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel
 
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_KEY
 from p2pfl.lan.storage import protection
+from p2pfl.lan.storage.garbled_keys import ungarbled
 from p2pfl.lan.storage.identity import (
     IDENTITY,
     LOCK,
@@ -43,6 +45,8 @@ from p2pfl.products.tables.spec.spec_file import spec_text
 from p2pfl.products.tables.task.resuming import EMBEDDINGS
 from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
+
+log = logging.getLogger(__name__)
 
 APPROVAL = "approval.json"
 STUDY_FILE = "study.toml"
@@ -62,9 +66,6 @@ class Approval(BaseModel):
         accepted: the keys of the losses of protection that its screen has named.
     """
 
-    # a key whose name is garbled must not fall back to its default, which protects less
-    model_config = ConfigDict(extra="forbid")
-
     format: Literal[1] = 1
     digest: str
     site: str
@@ -75,23 +76,48 @@ class Approval(BaseModel):
     accepted: tuple[str, ...] = ()
 
 
-def read_approval(state_dir: Path) -> Approval | None:
-    """Return the approval that a state directory holds, if any.
+def read_approval(state_dir: Path, *, warns: bool = False) -> Approval | None:
+    """Return the approval that a state directory holds, if any; `warns` of a garbled key.
 
     Raises:
         StateError: it is damaged, or from a newer release.
     """
     file = state_dir / STUDY_FOLDER / APPROVAL
     try:
-        return Approval.model_validate(json.loads(read_bounded(file)))
+        return _parsed(json.loads(read_bounded(file)), file if warns else None)
     except (FileNotFoundError, NotADirectoryError):
         return None
     except OSError as error:
         raise StateError(f"{file} cannot be read: {error.strerror}") from None
-    except (ValueError, RecursionError):
+    except (ValueError, TypeError, RecursionError):
         raise StateError(
             f"{file} is damaged, or from a newer p2pfl; upgrade, or delete it and approve again"
         ) from None
+
+
+def _parsed(found: dict[str, Any], file: Path | None) -> Approval:
+    """Read the file's entries, so that a garbled key does not pass for a choice to send more.
+
+    Raises:
+        ValueError, TypeError: they are invalid, or have lost what a start must be compared with.
+    """
+    fields = ungarbled(found, Approval.model_fields, file)
+    if "choices" not in fields:  # they are the file's only mapping
+        fields["choices"] = next((one for one in fields.values() if isinstance(one, dict)), {})
+    choices = ungarbled(fields["choices"], OwnChoices.model_fields, file)
+    is_garbled = bool(choices.keys() - OwnChoices.model_fields.keys())
+    lost = OwnChoices.model_fields.keys() - choices.keys() if is_garbled else set()
+    if lost & {"epsilon", "delta"} and (choices.get("epsilon") or choices.get("delta")):
+        raise ValueError("the approved privacy is lost")
+    if "share_stats" in lost:
+        choices["share_stats"] = False
+        if file is not None:
+            log.warning(
+                "%s is damaged, so the approval may have had --no-share-stats; that holds until "
+                "you approve with --share-stats",
+                file,
+            )
+    return Approval.model_validate(fields | {"choices": choices})
 
 
 def approved_study(state_dir: Path) -> Study | None:

@@ -165,7 +165,7 @@ def check(invitation: Invitation, data: Path | None, own: Mapping[str, Any]) -> 
     _check_own(study, config)
     _check_budget(study, config)
     state_dir = state_path(config)
-    before = approval.read_approval(state_dir)
+    before = approval.read_approval(state_dir, warns=True)
     approval.check_owner(state_dir, study, config.name, before)
     is_new = before is None or before.digest != study.digest
     earlier = approval.approved_study(state_dir) if is_new and before else None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from pydantic import BaseModel, ConfigDict
+from pydantic import BaseModel
 
 from p2pfl.config import DeviceConfig
 
@@ -23,9 +23,6 @@ class OwnChoices(BaseModel):
         epsilon, delta: None without differential privacy.
         reading: the keys of `table` that say which values are missing and which rows are a group.
     """
-
-    # a key whose name is garbled must not fall back to its default, which protects less
-    model_config = ConfigDict(extra="forbid")
 
     share_stats: bool = True
     approve_all: bool = False

@@ -12,10 +12,10 @@ import p2pfl
 from p2pfl.build import banner, config_from_options, prepare, run_node
 from p2pfl.cli import cli
 from p2pfl.errors import ProtectionError, StateError
-from p2pfl.lan.credentials.invitation import Access
+from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.storage import checkpoint_file, privacy_mark
-from p2pfl.lan.storage.protection import PROTECTION, protect
+from p2pfl.lan.storage.protection import PROTECTION, Protection, protect
 
 KEY, OTHER_KEY = SwarmKey(b"k" * 16).text, SwarmKey(b"o" * 16).text
 TASK = """import numpy as np
@@ -190,13 +190,52 @@ def test_a_joined_loop_is_refused_without_its_key(folder):
     p2pfl.join("s", np.ones(2), change_protection=True, **options).close(sync=False)
 
 
+def start_after_renaming(folder, key, name, given=None, kind="open", **stored):
+    """Give a key of the stored protection another name, and start with the `given` access."""
+    fields = Protection(access=kind, **stored).model_dump(mode="json")
+    fields[name] = fields.pop(key)
+    (folder / PROTECTION).write_text(json.dumps(fields))
+    config = config_from_options({"task": "t"}, where="test")
+    return protect(folder, config, given or Access(), None)
+
+
+PRIVATE = {"privacy": {"epsilon": 1.0}, "ledger": "0123"}
+ROSTER = {"format": 2, "roster": {"sites": {}, "colluding": 1, "file": "r"}}
+
+
+@pytest.mark.parametrize("key", sorted(Protection.model_fields.keys() - {"format", "access"}))
+def test_a_garbled_key_that_protected_nothing_stops_no_start(tmp_path, key):
+    assert start_after_renaming(tmp_path, key, "unknown").mark == privacy_mark.NONE
+
+
 @pytest.mark.parametrize(
-    ("content", "message"),
+    ("key", "name", "stored", "message"),
     [
-        ("{", "is damaged"),
-        ('{"format": 1, "access": "open", "privacz": {"epsilon": 1}}', "is damaged"),
-        ('{"format": 3}', "upgrade p2pfl"),
+        ("privacy", "privacz", PRIVATE, "add --epsilon 1"),
+        ("roster", "rostes", ROSTER, "add --roster r"),
+        ("tag", "tah", {"kind": "key", "tag": "0123"}, "is damaged"),
+        ("is_robust", "unknown", {"is_robust": True}, "add --fault-model byzantine"),
+        ("privacy", "unknown", PRIVATE, "is damaged"),
+        ("ledger", "unknown", PRIVATE, "is damaged"),
+        ("roster", "unknown", ROSTER, "is damaged"),
     ],
+)
+def test_a_garbled_key_drops_no_protection(tmp_path, key, name, stored, message):
+    with pytest.raises((ProtectionError, StateError), match=message):
+        start_after_renaming(tmp_path, key, name, **stored)
+
+
+def test_a_garbled_tag_is_taken_from_the_invitation(tmp_path):
+    key = SwarmKey.parse(KEY)
+    (tmp_path / INVITATION_FILE).write_text(Invitation("s", "0" * 16, 1, key).text)
+    stored = {"tag": key.tag, "kind": "key"}
+    with pytest.raises(ProtectionError, match="would open its model"):
+        start_after_renaming(tmp_path, "tag", "tah", **stored)
+    assert start_after_renaming(tmp_path, "tag", "tah", given=Access.of(key=KEY), **stored)
+
+
+@pytest.mark.parametrize(
+    ("content", "message"), [("{", "is damaged"), ('{"format": 3}', "upgrade p2pfl")]
 )
 def test_a_protection_that_cannot_be_read_stops_the_start(tmp_path, content, message):
     (tmp_path / PROTECTION).write_text(content)

@@ -14,6 +14,7 @@ from p2pfl.build import run_node
 from p2pfl.errors import P2pflError
 from p2pfl.lan.storage import kept_models
 from p2pfl.lan.storage.kept_models import list_models
+from p2pfl.products.study.approval import read_approval
 from p2pfl.products.tables.task.resuming import earlier_history, earlier_memory
 from tests.cli.commands import output, p2pfl, refusal
 from tests.products.roster.clinics import until
@@ -118,13 +119,33 @@ def test_no_other_model_takes_the_place_of_a_damaged_result_unless_it_is_asked_f
     assert "prediction" in output(*predict, "--model", "mean")
 
 
-@pytest.mark.parametrize("key", ["choices", "share_stats"])
-def test_an_approval_with_a_garbled_key_is_not_taken_to_allow_more(finished, key):
+@pytest.mark.parametrize(
+    ("key", "name", "shares"),
+    [
+        ("choices", "unknown", True),
+        ("share_stats", "share_staus", True),
+        ("share_stats", "x", False),
+    ],
+)
+def test_a_site_with_a_garbled_approval_starts_and_sends_no_more(
+    finished, caplog, key, name, shares
+):
     state = renewed(finished)
     (file,) = state.rglob("approval.json")
-    file.write_text(file.read_text().replace(f'"{key}"', '"garbled"'))
+    file.write_text(file.read_text().replace(f'"{key}"', f'"{name}"'))
+    assert restart(state)[2].share_stats == shares
+    assert key == "choices" or "approval.json is damaged" in caplog.text
+
+
+def test_an_approved_epsilon_holds_under_a_garbled_key_or_the_file_counts_as_damaged(finished):
+    state = renewed(finished)
+    (file,) = state.rglob("approval.json")
+    fields = json.loads(file.read_text())
+    file.write_text(json.dumps(fields | {"choices": {"epsilom": 1.0, "delta": 1e-5}}))
+    assert read_approval(state).choices.epsilon == 1.0
+    file.write_text(json.dumps(fields | {"choices": {"unknown": 1.0, "delta": 1e-5}}))
     with pytest.raises(P2pflError, match=r"approval\.json is damaged"):
-        restart(state)
+        read_approval(state)
 
 
 def test_deleting_damaged_options_as_advised_keeps_the_history_of_the_rows(finished):

@@ -2,10 +2,11 @@
 
 import pytest
 
-from p2pfl.errors import StateError
+from p2pfl.config import TableConfig
 from p2pfl.lan.storage.identity import LOCK
 from p2pfl.products.tables.spec.published import SUMMARY
 from p2pfl.products.tables.spec.summary import Summary
+from p2pfl.products.tables.task.resuming import with_earlier_options
 from tests.products.tables.made_up import patients, write
 from tests.products.tables.test_nodes import STATE, train
 
@@ -16,17 +17,23 @@ def published(node):
     return Summary.unpack(node.documents.store.named(SUMMARY)[node.id].data)
 
 
-def test_earlier_options_hold_without_the_lock_file_and_garbled_ones_stop_the_start(tmp_path):
+def test_earlier_options_hold_without_the_lock_file_and_under_garbled_keys(tmp_path, caplog):
     table = write(tmp_path / "a.csv", patients(100))
     train(table, table={"share_stats": False}, **STATE)
-    (tmp_path / "a" / LOCK).unlink()
+    state = tmp_path / "a"
+    (state / LOCK).unlink()
     assert published(train(table, label="state")).is_withheld
-    file = tmp_path / "a" / "task.json"
+    file = state / "task.json"
     intact = file.read_text()
-    for key in ('"ignore"', '"table"'):
-        file.write_text(intact.replace(key, '"garbled"'))
-        with pytest.raises(StateError, match="has options that this p2pfl does not know"):
-            train(table, label="state")
+    options = with_earlier_options(TableConfig(), state)
+    assert options.ignore == ("cost",)
+    for key, name in ("ignore", "ignorf"), ("table", "tablg"), ("table", "unknown"):
+        file.write_text(intact.replace(f'"{key}"', f'"{name}"'))
+        assert with_earlier_options(TableConfig(), state) == options
+    assert "its key 'ignorf' is taken for 'ignore'" in caplog.text
+    file.write_text(intact.replace('"share_stats"', '"unknown"'))
+    assert published(train(table, label="state")).is_withheld
+    assert 'has {"unknown": false}, which is no option' in caplog.text
 
 
 def test_statistics_do_not_follow_one_new_row_after_the_rows_are_forgotten(tmp_path, caplog):

@@ -22,6 +22,7 @@ from p2pfl.errors import StateError, WireError
 from p2pfl.lan.storage import state_files
 from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.lan.storage.documents_file import load_documents
+from p2pfl.lan.storage.garbled_keys import ungarbled
 from p2pfl.lan.storage.identity import is_in_use, node_of
 from p2pfl.ports import StoredModel, unpack_json
 from p2pfl.product_loader import SUMMARY, is_folder
@@ -39,6 +40,7 @@ from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.support import shell
+from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
 
@@ -154,7 +156,7 @@ def with_earlier_options(given: TableConfig, state_dir: Path, source: str = "") 
     Args:
         source: the path of the data. In another folder, the earlier layout might name patients.
     """
-    last = _last_recipe(state_dir)
+    last = _last_recipe(state_dir, warns=True)
     saved = last.get("table", {})
     if source and last.get("source", {}).get("path") != _absolute(source):
         saved.pop("layout", None)
@@ -170,6 +172,15 @@ def with_earlier_options(given: TableConfig, state_dir: Path, source: str = "") 
             " ".join(_spelled(key, value) for key, value in kept.items()),
         )
     values = given.model_dump(exclude_unset=True) | kept
+    # an option whose name is garbled would pass for one that was never given
+    if unknown := {key: saved[key] for key in saved if key not in TableConfig.model_fields}:
+        values.setdefault("share_stats", False)
+        log.warning(
+            "%s has %s, which is no option, so the file may be damaged; give any earlier --ignore "
+            "or --spec again. Statistics are withheld until a start has --share-stats",
+            state_dir / state_files.TASK,
+            one_line(json.dumps(unknown)),
+        )
     for key in ("image_model", "text_model"):
         if values.get(key):  # the owner of the model may have uploaded other weights since
             values[key] = at_commit_of(values[key], str(saved.get(key, "")))
@@ -238,24 +249,28 @@ def earlier_spec(found: StoredModel | None, own: Summary) -> Spec | None:
     return spec.model_copy(update={"columns": columns})
 
 
-def _last_recipe(state_dir: Path) -> dict[str, Any]:
+def _last_recipe(state_dir: Path, *, warns: bool = False) -> dict[str, Any]:
     """The options of the last start; none if another node runs there.
 
+    Args:
+        warns: of a garbled key.
+
     Raises:
-        StateError: they are damaged.
+        StateError: they cannot be read.
     """
     with suppress(OSError):  # a backup may lack the lock file
         if is_in_use(state_dir):
             return {}
-    saved = state_files.read_task(state_dir)
-    table = saved.get("table", None if "source" in saved else {})
-    # an option whose name is garbled would pass for one that was never given
-    if not isinstance(table, dict) or table.keys() - TableConfig.model_fields.keys():
-        raise StateError(
-            f"{state_dir / state_files.TASK} has options that this p2pfl does not know; put back a "
-            "copy, or delete it and give the node all its earlier options again"
-        )
-    return saved
+    file = state_dir / state_files.TASK if warns else None
+    saved = ungarbled(state_files.read_task(state_dir), ("table", "split", "source"), file)
+    if "source" in saved and "table" not in saved:  # the options are then the one unknown mapping
+        others = (one for key, one in saved.items() if key not in ("split", "source"))
+        saved["table"] = next((one for one in others if isinstance(one, dict)), None)
+    if "table" not in saved:
+        return saved
+    if not isinstance(saved["table"], dict):
+        raise state_files.damaged_task(state_dir)
+    return saved | {"table": ungarbled(saved["table"], _REMEMBERED, file)}
 
 
 def _absolute(path: str) -> str:
