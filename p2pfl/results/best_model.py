@@ -68,6 +68,8 @@ class BestModel:
         provenance: Provenance | None,
         saved: Provenance,
     ) -> None:
+        if provenance is not None and _is_of_earlier_beginning(provenance, saved):
+            provenance = None
         self.provenance = provenance
         self.evaluation: Evaluation | None = None
         self._node = node
@@ -121,7 +123,7 @@ class BestModel:
     def baseline(self) -> Baseline | None:
         """Return what a checkpoint keeps, so that a restart continues the comparison."""
         best = self.provenance
-        if best is None or best.score is None:
+        if best is None or best.score is None or self._is_outdated:
             return None
         return Baseline(
             best.at,
@@ -294,6 +296,13 @@ class BestModel:
                 log.warning("%s", text)
                 if not score.is_private:
                     self._node.recorder.notice(kind, text)
+
+
+def _is_of_earlier_beginning(best: Provenance, saved: Provenance) -> bool:
+    """Whether the swarm has begun anew since, and the node stopped before it had another best."""
+    has_begun_anew = saved.origin is not None and saved.origin.anew_version > 0
+    is_given_up = has_begun_anew and saved.node_state.baseline is None
+    return is_given_up and generation_of(best.age) < generation_of(saved.age)
 
 
 def _is_repeated(before: Score, now: Score) -> bool:

@@ -127,6 +127,8 @@ class Restoring:
             self._spawn(self.flush(), name="replaced model")
         if is_restored:
             self._node.rest.wake(self._node.clock())
+            # or a power cut would bring the discarded model back; the task runs after the change
+            self._spawn(self._node.checkpointer.save_soon(), name="checkpoint")
         self.origins.on_replaced(age)
 
     def _loses_training(self, age: int) -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.core.generations import is_behind
+from p2pfl.core.generations import generation_of, is_behind
 from p2pfl.core.membership.peer_table import Peer
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.node_state import NodeState
@@ -206,11 +206,14 @@ class SharedModel:
         """Describe the `present` weights."""
         has_mean = self._has_mean()
         names = self.model.provenance.contributors if self.model else self.contributors.last
+        steps_apart = self._steps_apart()
+        if self.model and generation_of(self.model.age) < generation_of(self._state.age):
+            names, steps_apart = {}, 0  # they have trained the model that a restore has replaced
         return Provenance(
             self._store.now(),
             self._state.age,
             names,
-            self._steps_apart(),
+            steps_apart,
             self.scores.get(MEAN if has_mean else LATEST),
             clock_at=self._results.today(),
             run=self.record.run,

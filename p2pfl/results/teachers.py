@@ -144,6 +144,8 @@ class Teachers:
 
     async def save(self) -> str:
         """Write a teacher if the disk's wear allows it; return the id for a checkpoint, if any."""
+        if self._lineage != self._state.lineage:  # it is as spoilt as the model that was replaced
+            return ""
         if self._teacher is not None and self._writer.may_write(TEACHER):
             await self.write()
         model = self._teacher or self._confirmed

@@ -16,6 +16,7 @@ from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError, LearnerError
 from p2pfl.sim.world import World
 from tests.results.test_absences import MODEL, X, Y, learner_of
+from tests.results.test_absences import play as play_with_classes
 
 pytestmark = pytest.mark.slow
 
@@ -297,3 +298,35 @@ def test_failing_steps_do_not_roll_back_to_the_model_that_a_restore_has_replaced
         assert np.array_equal(a.node.state.x, a.node.learner.initial())
 
     play(story)
+
+
+def test_a_power_cut_after_a_follower_has_taken_a_restore_over_brings_nothing_back():
+    async def story(world, a, b, c, d):
+        await run(world, a, b, seconds=12)
+        await restore_at(a, "initial")
+        for host in (a, b):
+            world.kill(host)
+        saved = b.disk.load()
+        assert generation_of(saved.age) == 1
+        assert saved.provenance.steps_apart <= steps_of(saved.age)
+        assert len(replaced(b)) == 1
+        for host in (a, b):
+            await run(world, host, seconds=3)
+            assert generation_of(host.node.keeper.best.provenance.age) == 1
+            assert not host.node.keeper.best.warnings
+            await world.stop(host)
+
+    play(story, seal=False)
+
+
+def test_a_restart_after_a_restore_does_not_learn_from_the_teacher_of_the_discarded_model():
+    async def story(world, a, b, c, d):
+        world.kill(c)
+        await asyncio.sleep(6)
+        await a.node.prepare_export()
+        discarded = a.disk.load().provenance.node_state.teacher
+        assert discarded
+        await restore_at(a, "initial")
+        assert discarded not in [one.disk.load().provenance.node_state.teacher for one in (a, b)]
+
+    play_with_classes(story, seal=False)
