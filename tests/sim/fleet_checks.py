@@ -11,6 +11,7 @@ A decision that is lost with a disk binds nobody. So each device has the decisio
 knows: those made at it, and those of all with whom it has been through a calm.
 """
 
+import zlib
 from collections import defaultdict
 from dataclasses import dataclass, field
 
@@ -20,6 +21,7 @@ from p2pfl.core.events import Notice
 from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import SEALED, SHARED
 from p2pfl.node.status import describe
+from p2pfl.sim.world import EPOCH_S
 from tests.sim.fleet_models import UPDATES_MAX, updates_in
 
 TRAINED_UPDATES = 10
@@ -34,11 +36,13 @@ class Restore:
     """A restore, or a new beginning; models are masks of updates.
 
     Attributes:
+        order: its millisecond, and the hash of its node's id, which breaks a tie.
         is_outgrown: a longer training, with which it has nothing in common, has replaced it.
     """
 
     chosen: np.ndarray
     replaced: np.ndarray
+    order: tuple[int, int]
     is_outgrown: bool = False
 
     @property
@@ -126,7 +130,10 @@ class Checks:
 
     def on_restore(self, host, chosen, replaced, now):
         memory = self.memory[host]
-        restore = Restore(chosen, replaced)
+        after_known = [one.order[0] + 1 for one in self.restores if one in memory.decisions]
+        millisecond = max([int(1000 * (EPOCH_S + now)), *after_known])
+        order = millisecond, zlib.crc32(host.disk.node.encode()) % 2**16
+        restore = Restore(chosen, replaced, order)
         self.restores.append(restore)
         memory.decisions.add(restore)
         memory.owed.append((now, restore.discarded))
@@ -230,7 +237,7 @@ class Checks:
             self.memory[host].decisions |= known
 
     def _check_restore(self, host, verb, model, known):
-        last = self.restores[-1] if self.restores else None
+        last = max(self.restores, key=lambda one: one.order, default=None)
         if last not in known or last.is_outgrown:
             return
         if (back := model & last.discarded).any():

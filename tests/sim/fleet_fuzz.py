@@ -43,7 +43,6 @@ CONFIG = NodeConfig.model_validate(
 MEETING_S = 120.0
 """After the last repair, all members have mixed within this."""
 SETTLING_CYCLES = 4
-TICK_S = 0.002
 PAUSES_S = (0.0, 0.0, 0.3, 1.0, 1.0, 3.0, 6.0, 15.0)
 
 OF_DEVICES = ("join", "switch_off", "switch_on", "sleep", "split", "cut_power", "cut_all_power")
@@ -91,7 +90,6 @@ class Fleet:
         )
         self._backups = {}
         self._cuts = []
-        self._restored_at = -np.inf
 
     @property
     def now(self):
@@ -297,14 +295,7 @@ class Fleet:
         for host in self._some(Presence.UP):
             await self._restore(host, "initial")
 
-    async def _let_clocks_tick(self):
-        """Clocks order two restores by the millisecond, and actions may take no virtual time."""
-        if self.now - self._restored_at < TICK_S:
-            await asyncio.sleep(TICK_S)
-        self._restored_at = self.now
-
     async def _restore(self, host, choice):
-        await self._let_clocks_tick()
         self.checks.look_at(host, self.now)
         self.checks.restoring = host
         self._tell(f"d{host.place} is told to restore '{choice}'")
@@ -321,7 +312,6 @@ class Fleet:
         for host in self._some(Presence.UP, Presence.DOWN):
             await self._stop(host)
             if (saved := host.disk.load()) is not None:
-                await self._let_clocks_tick()
                 choice = self._some_model(host)
                 with as_state_dir(host.disk, LAYOUT, CONFIG.swarm, EPOCH_S + self.now) as path:
                     restore(path, choice)

@@ -12,6 +12,7 @@ The versions decide, and the generation only carries that out; see `generation_b
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -23,6 +24,8 @@ FOUNDERS_MAX = 8
 """The lowest keys are kept, so that all models of a large swarm keep the same ones."""
 _KEY_DIGITS = 8
 _VERSION_MAX = 2**62
+_NODE_BITS = 16
+"""A version is a count of milliseconds, followed by so many bits of a hash of the node's id."""
 _HEAD = struct.Struct("<IQ?")
 """The generation, `anew_version` and `is_dated`."""
 _FOUNDER = struct.Struct("<4sQ")
@@ -63,7 +66,10 @@ class Origin:
 
         It beats every restore that the node knows of. The clock only orders it among the others.
         """
-        version = min(max(int(1000 * now), self.version + 1), _VERSION_MAX)
+        milliseconds = max(int(1000 * now), (self.version >> _NODE_BITS) + 1)
+        # two nodes whose clocks are behind the last restore choose the same time, whenever they do
+        tie_breaker = zlib.crc32(node.encode()) % (1 << _NODE_BITS)
+        version = min(milliseconds << _NODE_BITS | tie_breaker, _VERSION_MAX)
         founders = dict.fromkeys(self.founders or [node[:_KEY_DIGITS]], version)
         return Origin(founders, version if is_anew else self.anew_version)
 

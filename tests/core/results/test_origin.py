@@ -34,6 +34,13 @@ def test_a_restore_beats_one_that_it_knows_of_whatever_the_clocks():
     assert relation(first, first.restored(B, 0)) is Relation.LATER
 
 
+@pytest.mark.parametrize(("at_a", "at_b"), [(3e9, 3e9), (5, 900)])
+def test_two_restores_do_not_tie_at_one_instant_or_with_clocks_that_are_behind(at_a, at_b):
+    earlier = SWARM.restored(A, 2e9)
+    one, other = earlier.restored(A, at_a), earlier.restored(B, at_b)
+    assert {relation(one, other), relation(other, one)} == {Relation.EARLIER, Relation.LATER}
+
+
 def test_a_restore_by_an_older_release_is_judged_by_its_generation_until_a_version_is_known():
     undated, dated = Origin.of_trainers([A], age_of(1, 5)), SWARM.restored(B, 100)
     assert relation(dated, undated) is Relation.UNKNOWN
