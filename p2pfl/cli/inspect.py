@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
@@ -24,8 +25,8 @@ from p2pfl.cli.options import (
 )
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.compat.outputs import with_old_fields
-from p2pfl.errors import NetworkError
-from p2pfl.support import system
+from p2pfl.errors import NetworkError, StateError
+from p2pfl.support import shell, system
 from p2pfl.support.text import json_text, nfc, one_line
 from p2pfl.support.units import size_text
 
@@ -224,7 +225,29 @@ def _print_statuses(
         if answer in failed:
             echo(f"p2pfl: {one_line(str(answer))}", err=True)
         else:
-            echo(json_text(answer.status) if as_json else format_status(answer.status))
+            found = _with_own_path(answer.status, which)
+            echo(json_text(found) if as_json else format_status(found))
+
+
+def _with_own_path(status: Mapping[str, Any], which: str | None) -> Mapping[str, Any]:
+    """Complete the command that brings a replaced model back, if the node is of this device.
+
+    The node itself leaves its path out, since members read its status.
+    """
+    from p2pfl.cli.resolve import own_state_dirs, path_text, state_dir_of
+    from p2pfl.lan.storage.identity import node_of
+
+    if not (replaced := status.get("replaced")):
+        return status
+    named = state_dir_of(which, must_run=True, quiet=True) if which else None
+    for state_dir in [named] if named else own_state_dirs():
+        with suppress(StateError, *_MALFORMED):
+            if node_of(state_dir) == status["node"]:
+                model = shell.quote(replaced["model"])
+                command = f"p2pfl restore {path_text(state_dir.absolute())} {model}"
+                text = replaced["text"].partition(replaced["command"])[0] + command
+                return {**status, "replaced": {**replaced, "command": command, "text": text}}
+    return status
 
 
 def format_status(status: Mapping[str, Any]) -> str:

@@ -17,7 +17,7 @@ from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import REPLACED, Provenance
 from p2pfl.ports import Checkpoint, Executor, ModelStore
 from p2pfl.support import shell
-from p2pfl.support.text import one_line
+from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _NONE_KEPT = "kept_models_bytes is 0"
+_UNTOLD_DIR = "STATE_DIR"
 
 
 class Replacements:
@@ -78,31 +79,44 @@ class Replacements:
             f"{cause} has replaced this node's, of age {steps_of(kept.age):,}; "
             "to bring that back for the whole swarm:"
         )
-        name = self._node.config.name
-        self._node.recorder.notice("replaced", f"{text} {_command(name, kept)}")
-        # a name does not find every state directory, but members must not read a path
-        log.warning("%s %s", text, _command(self._state_dir() or name, kept))
+        word = self._public_word()
+        self._node.recorder.notice("replaced", f"{text} {_advice(word, kept)}")
+        log.warning("%s %s", text, _command(self._state_dir() or word, kept))
 
     def _state_dir(self) -> str:
-        """Return it as a word that cannot be taken for a name; empty in a simulation."""
-        folder = os.path.dirname(self._node.incompatible.home)  # noqa: PTH120
-        return os.path.join(os.curdir, folder) if folder else ""  # noqa: PTH118
+        """Return its absolute path, which holds in any folder; empty in a simulation."""
+        identity = self._node.incompatible.home
+        return os.path.dirname(os.path.abspath(identity)) if identity else ""  # noqa: PTH100, PTH120
+
+    def _public_word(self) -> str:
+        """Return the word for this node in a command that members can read, and so not a path."""
+        config = self._node.config
+        if not self._state_dir():
+            return config.name
+        # a name finds only a default directory, and this device may have one in each swarm
+        is_found = not getattr(config, "state_dir", None) and "/" not in config.name
+        return f"{config.swarm}/{config.name}" if is_found else _UNTOLD_DIR
 
     def describe(self) -> dict[str, Any] | None:
         """Return the entry `replaced` of the status; members read it, so it has no path."""
         if (kept := self._last) is None:
             return None
         at = datetime.fromtimestamp(max(int(kept.date), 0), UTC)
-        age, command = steps_of(kept.age), _command(self._node.config.name, kept)
+        age, word = steps_of(kept.age), self._public_word()
         return {
             "model": model_id(kept),
             "age": age,
             "at": at.isoformat(),
-            "command": command,
+            "command": _command(word, kept),
             "text": f"a model of age {age:,} was replaced on {at:%Y-%m-%d %H:%M} UTC; "
-            f"to bring it back: {command}",
+            f"to bring it back: {_advice(word, kept)}",
         }
 
 
 def _command(node: str, kept: Provenance) -> str:
-    return one_line(shell.join(["p2pfl", "restore", node, model_id(kept)]))
+    return printable(shell.join(["p2pfl", "restore", node, model_id(kept)]))
+
+
+def _advice(node: str, kept: Provenance) -> str:
+    hint = f" (its log has the {_UNTOLD_DIR})" if node == _UNTOLD_DIR else ""
+    return f"{_command(node, kept)}{hint}"

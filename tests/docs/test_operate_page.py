@@ -1,6 +1,7 @@
 """The commands of docs/operate.md on real nodes, and its two examples of a changed model."""
 
 import asyncio
+import json
 import shlex
 import shutil
 import subprocess
@@ -122,6 +123,13 @@ async def test_an_operator_follows_the_page(tmp_path, monkeypatch):
         said = await at.type(at.next("p2pfl restore anna initial"))
         await boris.until(lambda now: now["generation"] == 2)
         await at.type(said.partition("to undo this: ")[2].splitlines()[0])
+        # each command that brings a model back works in another folder, and members read no path
+        shown = await at.type("p2pfl status boris", "boris")
+        assert str(tmp_path) not in json.dumps((await boris.status())["replaced"])
+        for text, words in ((boris.errors, "for the whole swarm: "), (shown, "bring it back: ")):
+            _, _, state_dir, model = shlex.split(text.rpartition(words)[2].splitlines()[0])
+            await at.type(shlex.join(["p2pfl", "export", state_dir, "back.npz", "--model", model]))
+            (here / "back.npz").unlink()
         await at.type("p2pfl allow clara --at anna")
 
         await anna.until(lambda now: len(alive(now)) == 1)
