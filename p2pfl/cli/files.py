@@ -200,7 +200,7 @@ def export(
     text = f"wrote {out}: {values:,} weights of swarm '{printable(swarm)}', age {age}"
     facts["model"] = found.about["chosen_as"]
     facts["contributors"] = dict(found.saved.provenance.contributors)
-    if model or found.saved.provenance.contributors:
+    if model or found.saved.provenance.contributors or found.saved.provenance.denied_trainers:
         text += f"\n{describe_model(found)}"
     notes = choice_notes(state_dir, found, model)
     facts["notes"] = notes

@@ -113,6 +113,7 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     provenance["data_mark"] = provenance.pop("node_state")["data_mark"]
     provenance["is_replaced"] = model.reason == REPLACED
     provenance["retired"] = model.provenance.retired
+    provenance["denied_trainers"] = model.provenance.denied_trainers
     provenance["sealed"] = sealed and _seal_entry(sealed)
     return {
         "id": model.id,
@@ -183,6 +184,15 @@ def _score_text(provenance: Provenance) -> str:
 
 
 def _trained_by(provenance: Provenance) -> str:
+    """Also name the denied, or an operator would take a model from after the denial for clean."""
+    if not (denied := provenance.denied_trainers):
+        return _contributors(provenance)
+    text = _contributors(provenance) if provenance.contributors else "this node"
+    when = "earlier" if provenance.knows_trainers else "perhaps"
+    return one_line(f"{text}; {when} also by {list_text(sorted(denied.values()), 5)} (denied)")
+
+
+def _contributors(provenance: Provenance) -> str:
     from p2pfl.core.results.provenance import contributors_text
 
     if not provenance.contributors:
@@ -212,7 +222,7 @@ def describe_provenance(name: str, provenance: Provenance, *, has_score: bool = 
         parts = [f"{kind} model {provenance.sealed.model_id}"]
     if has_score and (score := score_text(provenance)):
         parts.append(score)
-    if provenance.contributors:
+    if provenance.contributors or provenance.denied_trainers:
         parts.append(f"trained by {_trained_by(provenance)}")
     if provenance.retired:
         parts.append(one_line(f"retired: {list_text(provenance.retired, 5)}"))

@@ -69,9 +69,10 @@ class LiveRestore:
         age = restored_age(chosen.age, self._highest_generation(), has_old_peers=has_old_peers)
         origins.own = origins.own.restored(node.id, self._keeper.results.today(), is_anew=is_anew)
         state.start_lineage(chosen.weights.copy(), age)
-        self._share_restored(chosen)
         if node.current_run is not None:
-            node.current_run.on_restored(chosen.provenance.contributors)
+            of_chosen = chosen.provenance
+            node.current_run.on_restored({*of_chosen.contributors, *of_chosen.trained_by})
+        self._share_restored(chosen)
         if is_anew:
             self._keeper.best.begin_anew()
         node.puller.on_own_generation()

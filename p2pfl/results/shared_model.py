@@ -217,6 +217,7 @@ class SharedModel:
             self.scores.get(MEAN if has_mean else LATEST),
             clock_at=self._results.today(),
             run=self.record.run,
+            trained_by=self._trainers_after_denial(),
             has_mean=has_mean,
             new_data_age=self._state.new_data_age,
             own_score=self.scores[LATEST] if has_mean else None,
@@ -228,6 +229,13 @@ class SharedModel:
                 excluded=self.record.excluded,
             ),
         )
+
+    def _trainers_after_denial(self) -> dict[str, str]:
+        """A denied member soon is no contributor, but its steps stay in the model."""
+        if self.has_common_end or not (self.record.denials or self.record.excluded):
+            return {}
+        run = self._node.current_run
+        return run.trained_by() if run else {}
 
     def _has_mean(self) -> bool:
         is_shared = self.model is not None and not self._steps_apart()

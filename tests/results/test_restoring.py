@@ -8,6 +8,8 @@ import numpy as np
 import pytest
 
 from p2pfl.build.restoring import restore
+from p2pfl.build.retiring import deny
+from p2pfl.cli.models import describe_provenance
 from p2pfl.config import NodeConfig
 from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.results.restoring import restored_provenance
@@ -330,3 +332,32 @@ def test_a_restart_after_a_restore_does_not_learn_from_the_teacher_of_the_discar
         assert discarded not in [one.disk.load().provenance.node_state.teacher for one in (a, b)]
 
     play_with_classes(story, seal=False)
+
+
+@pytest.mark.parametrize(("seal", "when"), [(True, "earlier"), (False, "perhaps")])
+def test_a_model_from_after_a_denial_names_the_denied_member_also_once_restored(seal, when):
+    def described(host, name):
+        return describe_provenance(name, host.disk.choose(name).saved.provenance)
+
+    async def story(world, a, b, c, d):
+        await run(world, a, b, seconds=3)
+        clean = (await restore_at(a, "mean"))["replaced"]
+        await run(world, c, seconds=3)
+        await deny(a.node, "c", is_study=False)
+        await asyncio.sleep(3)
+        a.node.keeper.best.begin_anew()  # so that the best is from after the denial
+        await asyncio.sleep(3)
+        await restore_at(a, "best")
+        named = f"trained by a, b; {when} also by c (denied)"
+        assert named in described(a, "best")
+        assert list(a.disk.choose("best").saved.provenance.denied_trainers) == [c.node.id]
+        await asyncio.sleep(2)
+        await a.node.prepare_export()
+        assert named in described(a, "mean")
+        await restore_at(a, clean)
+        await asyncio.sleep(2)
+        for host in (a, b):
+            await host.node.prepare_export()
+            assert ("(denied)" in described(host, "mean")) == (not seal)
+
+    play(story, seal=seal)

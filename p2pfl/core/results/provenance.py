@@ -119,6 +119,7 @@ class Provenance:
         steps_apart: how much of `age` was added since, without some or all of them.
         run: the number of the swarm's run.
         trained_by: names by id of all who have trained it in that run; known to a node that seals.
+            A kept model without a seal has them only if a member was denied at the time.
         has_mean: it describes a checkpoint whose estimate of the mean stands for the swarm. `score`
             is then that of the estimate, and `own_score` that of the node's own model.
         is_churning: written only by p2pfl 0.6, where the missing members were not waited for.
@@ -157,6 +158,28 @@ class Provenance:
         if self.sealed is not None and (seal := self.sealed.seal) is not None:
             return seal.retired
         return sorted(one.name for one in self.node_state.retirements if not one.has_returned)
+
+    @property
+    def knows_trainers(self) -> bool:
+        """Whether `trained_by` is complete; it begins anew with each run."""
+        return bool(self.trained_by) and self.run == 1
+
+    @property
+    def denied_trainers(self) -> dict[str, str]:
+        """Names by id of the denied whose steps it may have, though they are no `contributors`."""
+        state = self.node_state
+        retired = {one.node for one in state.retirements if not one.has_returned}
+        by_option = (node for node in state.excluded if node not in retired)
+        denied = {node: self.trained_by.get(node, node[:8]) for node in by_option}
+        denied |= {one.node: one.name for one in state.denials if not one.is_lifted}
+        # a trainer that the node has never met is known by the beginning of its id
+        trainers = tuple(self.trained_by)
+        return {
+            node: name
+            for node, name in denied.items()
+            if node not in self.contributors
+            and (node.startswith(trainers) or not self.knows_trainers)
+        }
 
     @property
     def present(self) -> str:

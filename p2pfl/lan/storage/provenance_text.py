@@ -84,6 +84,8 @@ def for_export(provenance: Provenance) -> dict[str, str]:
         about["partial"] = provenance.sealed.shortfall
     if provenance.retired:
         about["retired"] = json.dumps(provenance.retired)
+    if provenance.denied_trainers:
+        about["denied_trainers"] = json.dumps(provenance.denied_trainers)
     if (score := public(provenance).score) is not None:
         figures = ("accuracy", "loss", "samples", "is_exact")
         values = {name: getattr(score, name) for name in figures}
