@@ -141,6 +141,10 @@ class BestModel:
         """Note that the swarm starts again from the initial weights, which is no fall."""
         self._watch, self._is_outdated = ScoreWatch(), True
 
+    def forget_present(self) -> None:
+        """Note that the last evaluation is not of the node's present model."""
+        self._present = None
+
     def on_new_test_data(self) -> None:
         """Note that earlier scores are of other rows."""
         self.evaluation, self._has_new_rows = None, True

@@ -43,6 +43,7 @@ from functools import partial
 from itertools import dropwhile
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.core.generations import generation_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.listing import Listing, Unsealed, model_id
@@ -254,11 +255,18 @@ class Keeper:
         score = self.results.score_of(found)
         if score is None:
             return
+        if generation_of(age) < generation_of(self._state.age):  # a restore has come meanwhile
+            return
         self.shared.scores[name] = replace(score, is_exact=False, age=age)
         if weights is None:
             return
         self.shared.observe()
         self.best.on_evaluation(score, found, age, weights)
+
+    def forget_scores(self) -> None:
+        """Note that a restored model replaces the one that was scored."""
+        self.shared.scores = dict.fromkeys(self.shared.scores)
+        self.best.forget_present()
 
     def on_new_data(self) -> None:
         """Note that this node has got training data which earlier models have not seen."""

@@ -69,6 +69,7 @@ class LiveRestore:
         age = restored_age(chosen.age, self._highest_generation(), has_old_peers=has_old_peers)
         origins.own = origins.own.restored(node.id, self._keeper.results.today(), is_anew=is_anew)
         state.start_lineage(chosen.weights.copy(), age)
+        self._keeper.forget_scores()
         if node.current_run is not None:
             of_chosen = chosen.provenance
             node.current_run.on_restored({*of_chosen.contributors, *of_chosen.trained_by})
@@ -111,6 +112,11 @@ class LiveRestore:
             weights = await self._restoring.serial(learner.initial)
         except TaskError as error:
             raise ConfigError(f"the initial weights cannot be made: {error}") from None
+        if getattr(learner, "has_lost_initial", False):
+            raise ConfigError(
+                "the task's model() returns layers that this node has trained, so their initial "
+                "weights are lost; let it build new ones, and restart this node"
+            )
         provenance = Provenance(self._store.now(), 0, clock_at=self._keeper.results.today())
         return Checkpoint(weights, None, None, 0, 0, 0, provenance=provenance)
 

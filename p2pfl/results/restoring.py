@@ -126,6 +126,7 @@ class Restoring:
             self.replacements.add(model, f"{cause} of age {steps_of(age):,}")
             self._spawn(self.flush(), name="replaced model")
         if is_restored:
+            self.keeper.forget_scores()
             self._node.rest.wake(self._node.clock())
             # or a power cut would bring the discarded model back; the task runs after the change
             self._spawn(self._node.checkpointer.save_soon(), name="checkpoint")

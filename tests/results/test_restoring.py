@@ -220,6 +220,7 @@ def test_a_stranger_whose_counter_is_used_up_is_kept_apart(caplog):
         ({}, "abc", "has no model 'abc'"),
         ({}, "study", "no running site of a study"),
         ({}, "full", "could not be kept"),
+        ({}, "lost", "their initial weights are lost"),
         ({"fault_model": "byzantine"}, "latest", "stop them all, and restore on each"),
     ],
 )
@@ -227,7 +228,8 @@ def test_a_refusal_changes_nothing(keys, choice, reason):
     async def story(world, a, b, c, d):
         await run(world, a, seconds=2)
         a.disk.is_full = choice == "full"
-        asked = "initial" if choice in ("study", "full") else choice
+        a.node.learner.has_lost_initial = choice == "lost"
+        asked = "initial" if choice in ("study", "full", "lost") else choice
         with pytest.raises(ConfigError, match=reason):
             await restore_at(a, asked, is_study=choice == "study")
         assert (generations(a), a.node.state.lineage, replaced(a)) == ([0], 0, [])
@@ -312,6 +314,7 @@ def test_a_power_cut_after_a_follower_has_taken_a_restore_over_brings_nothing_ba
         assert generation_of(saved.age) == 1
         assert saved.provenance.steps_apart <= steps_of(saved.age)
         assert len(replaced(b)) == 1
+        assert saved.provenance.score is a.disk.load().provenance.score is None
         for host in (a, b):
             await run(world, host, seconds=3)
             assert generation_of(host.node.keeper.best.provenance.age) == 1

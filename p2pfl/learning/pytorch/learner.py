@@ -101,6 +101,9 @@ class TorchLearner(Learner):
         module: what `model()` gave under the swarm's seed.
         mechanism: makes the steps differentially private.
 
+    Attributes:
+        has_lost_initial: `initial` has returned weights that this learner has trained.
+
     Raises:
         TaskError: model, data, loss or optimizer cannot be used, or do not fit each other.
         ConfigError: there is no such device.
@@ -118,6 +121,7 @@ class TorchLearner(Learner):
         self._parts = parts
         self._module = module
         self._is_initial = True
+        self.has_lost_initial = False
         self._mechanism = mechanism
         self.budget = mechanism.budget if mechanism else None
         self._private: PrivateBackward | None = None
@@ -292,7 +296,12 @@ class TorchLearner(Learner):
         """The weights all nodes of the swarm start from: (d,) float32, new."""
         if self._is_initial:
             return self._device.run(self._weights.read)
-        return self._parts.learner(self._parts.train, 0).initial()
+        anew = self._parts.learner(self._parts.train, 0)
+        # a task may build its module once, outside of model()
+        trained = {id(one) for one in self._module.parameters() if one.requires_grad}
+        parameters = getattr(anew, "_module", nn.Module()).parameters()
+        self.has_lost_initial = any(id(one) in trained for one in parameters)
+        return anew.initial()
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Take local steps from `weights` and return the delta, as `Learner.step` says.

@@ -80,6 +80,16 @@ def test_rounding_is_named_only_for_a_frozen_base_that_differs_in_its_values_alo
     assert advice(normalised) == (False, False)
 
 
+@pytest.mark.parametrize("is_built_once", [False, True])
+def test_it_tells_if_the_initial_weights_are_lost(is_built_once):
+    module = perceptron()
+    made = learner(lambda: module if is_built_once else perceptron())
+    start = made.initial()
+    made.evaluate(start + delta(made))
+    assert np.array_equal(made.initial(), start) != is_built_once
+    assert made.has_lost_initial == is_built_once
+
+
 def test_a_frozen_backbone_stays_as_it_is_with_its_statistics_and_its_mode():
     module = backbone()
     before = {name: value.clone() for name, value in module[:3].state_dict().items()}
