@@ -13,7 +13,6 @@ from p2pfl.cli.models import describe_provenance, state_dir_argument
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.core.generations import GENERATION_MAX, generation_of, steps_of
-from p2pfl.errors import StateError
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 
@@ -83,15 +82,8 @@ def _at_running_node(
 ) -> tuple[Provenance, Provenance | None, Mapping[str, Any]]:
     from p2pfl.lan.storage import provenance_text, state_files
 
-    try:
-        answer = state_files.ask_question(state_dir / state_files.RESTORE_REQUEST, model)
-    except OSError as error:
-        raise StateError(f"cannot write to {state_dir}: {error.strerror}") from None
-    if answer is None:
-        raise StateError(
-            f"the node of {state_dir} does not answer, as with an earlier p2pfl; stop it, restore, "
-            "and start it again"
-        )
+    fix = "stop it, restore, and start it again"
+    answer = state_files.answer_of(state_dir / state_files.RESTORE_REQUEST, model, fix)
     texts = answer["provenances"]
     restored, replaced = (provenance_text.decode({provenance_text.KEY: one}) for one in texts)
     return restored, replaced, answer

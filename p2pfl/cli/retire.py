@@ -120,19 +120,10 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
 
 
 def _ask(at: str | None, request: str, question: str) -> dict[str, Any]:
-    from p2pfl.lan.storage.state_files import ask_question
+    from p2pfl.lan.storage.state_files import answer_of
 
-    state_dir = _running_node(at)
-    try:
-        answer = ask_question(state_dir / request, question)
-    except OSError as error:
-        raise StateError(f"cannot write to {state_dir}: {error.strerror}") from None
-    if answer is None:
-        raise StateError(
-            f"the node of {state_dir} does not answer, as with an earlier p2pfl; upgrade and "
-            "restart it, or give another with --at"
-        )
-    return answer
+    fix = "upgrade and restart it, or give another with --at"
+    return answer_of(_running_node(at) / request, question, fix)
 
 
 def _print(

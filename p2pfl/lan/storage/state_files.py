@@ -221,6 +221,24 @@ def ask_question(request: Path, question: str) -> dict[str, Any] | None:
     return dict(found["answer"])
 
 
+def answer_of(request: Path, question: str, fix: str) -> dict[str, Any]:
+    """As `ask_question`, for a command; `fix` says what to do about a node that takes none.
+
+    Raises:
+        ConfigError: the node refuses.
+        StateError: it cannot be asked, or gives no answer.
+    """
+    try:
+        answer = ask_question(request, question)
+    except OSError as error:
+        raise StateError(f"cannot write to {request.parent}: {error.strerror}") from None
+    if answer is None:
+        raise StateError(
+            f"the node of {request.parent} does not answer, as with an earlier p2pfl; {fix}"
+        )
+    return answer
+
+
 def request_export(directory: Path) -> None:
     """Ask the node that runs in a directory to mix and save; wait while it shows signs of life."""
     with suppress(OSError):
