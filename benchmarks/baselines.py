@@ -2,7 +2,8 @@
 
 Ten simulated nodes have two classes of Fashion-MNIST (14 x 14) each. They train for 3 s with plain
 SGD at a constant rate, in steps of 5 ms on 16 samples. Each row doubles or halves its rate until
-that gains nothing on the tuning seed, and is then run on three other seeds.
+that gains nothing on the tuning seed, and is then run on three other seeds. A reference with
+a number of steps takes so many for each exchange or round, and so sends the default's bytes.
 
     own      accuracy of the nodes' own models, or of FedAvg's, over the last tenth of the run
     served   accuracy of the models that the nodes hand out at the end
@@ -33,16 +34,30 @@ from p2pfl.scenario.play import play
 
 NODES, SECONDS = 10, 3
 TUNING_SEED, SEEDS = 0, (1221, 1222, 1223)
-LOCAL_STEPS = 10
-"""So many steps for each exchange or round give the bytes of default gossip."""
-METHODS: dict[str, dict[str, Any]] = {
-    "default": {},
-    "AD-PSGD": {"preset": "ad-psgd"},
-    "AD-PSGD, equal bytes": {"preset": "ad-psgd", "train": {"steps_max": LOCAL_STEPS}},
-}
-FEDAVG, PLAIN = "FedAvg, equal bytes", "plain averaging"
-NODE_KEYS = METHODS | {FEDAVG: METHODS["AD-PSGD, equal bytes"], PLAIN: {"train": {"momentum": 0}}}
+STEP_S = 0.005
 DEEP = MLP(196, 64, 64, 64, 64, 10)
+
+
+class Method(NamedTuple):
+    """A row's way to train, and for a reference its steps for each exchange or round."""
+
+    name: str
+    local_steps: int = 1
+
+    @property
+    def node_keys(self) -> dict[str, Any]:
+        if self == DEFAULT:
+            return {}
+        if self == PLAIN:
+            return {"train": {"momentum": 0}}
+        return {"preset": "ad-psgd", "train": {"steps_max": self.local_steps}}
+
+    def __str__(self) -> str:
+        return self.name if self.local_steps == 1 else f"{self.name}, {self.local_steps} steps"
+
+
+DEFAULT, PLAIN = Method("default"), Method("plain averaging")
+AD_PSGD, FEDAVG = "AD-PSGD", "FedAvg"
 
 
 class Outcome(NamedTuple):
@@ -66,19 +81,19 @@ def fashion(split: str) -> tuple[np.ndarray, np.ndarray]:
 
 @cache
 def run(
-    model: MLP, method: str, topology: str, seed: int, rate: float, seconds: float = SECONDS
+    model: MLP, method: Method, topology: str, seed: int, rate: float, seconds: float = SECONDS
 ) -> Outcome:
     """FedAvg takes the steps of a swarm without momentum, which bears the same rates."""
     progress(f"{method}, {topology}, seed {seed}, rate {rate:g}")
     x, y = (values[:TEST_ROWS] for values in fashion("t10k"))
     task = SimpleNamespace(model=model, train_data=fashion("train"), test_data=(x, y))
-    server = {"fedavg": True, "fedavg_steps": LOCAL_STEPS} if method == FEDAVG else {}
+    server = {"fedavg": True, "fedavg_steps": method.local_steps} if method.name == FEDAVG else {}
     scenario = Scenario(
         nodes=NODES,
         seed=seed,
         topology=topology,
         task={"name": task, "partition": "classes:2", "learning_rate": rate},
-        node=NODE_KEYS[method],
+        node=method.node_keys,
         duration={"seconds": seconds},
         measure={"model": "own", "samples": 20, **server},
     )
@@ -86,12 +101,23 @@ def run(
     late, steps = trace.times > 0.89 * seconds, trace.steps / NODES
     if server:
         curve = 100 * np.nan_to_num(trace.baselines["fedavg"])
-        sent = 2 * 4 * model.layout.size * steps / LOCAL_STEPS
+        sent = exchange_bytes(model) * steps / method.local_steps
         return Outcome(curve[late].mean(), curve[-1], steps, sent / 1e6)
     with np.errstate(all="ignore"):  # the search tries rates that diverge
         served = np.mean([model.outputs(one, x).argmax(1) == y for one in trace.models.values()])
     own = np.nan_to_num(trace.accuracy[late]).mean()
     return Outcome(100 * own, 100 * served, steps, trace.sent[-1].mean() / 1e6)
+
+
+def exchange_bytes(model: MLP) -> int:
+    """Return what a reference sends for a node's exchange or round: a float32 model each way."""
+    return 2 * 4 * model.layout.size
+
+
+def with_equal_bytes(name: str, model: MLP, megabytes: float, seconds: float = SECONDS) -> Method:
+    """Return the reference whose nodes each send about that much."""
+    exchanges = 1e6 * megabytes / exchange_bytes(model)
+    return Method(name, round(seconds / STEP_S / exchanges))
 
 
 def best_rate(outcome: Callable[[float], Outcome], rate: float) -> float:
@@ -101,18 +127,18 @@ def best_rate(outcome: Callable[[float], Outcome], rate: float) -> float:
     return rate
 
 
-def tuned_row(model: MLP, method: str, topology: str) -> dict[str, Any]:
-    first = 0.00625 if method == "default" else 0.05  # its momentum lengthens the steps
+def tuned_row(model: MLP, method: Method, topology: str) -> dict[str, Any]:
+    first = 0.00625 if method == DEFAULT else 0.05  # its momentum lengthens the steps
     rate = best_rate(partial(run, model, method, topology, TUNING_SEED), first)
     return row(model, method, topology, rate, SECONDS)
 
 
-def row(model: MLP, method: str, topology: str, rate: float, seconds: float) -> dict[str, Any]:
+def row(model: MLP, method: Method, topology: str, rate: float, seconds: float) -> dict[str, Any]:
     outcomes = [run(model, method, topology, seed, rate, seconds) for seed in SEEDS]
     own, served, steps, megabytes = zip(*outcomes, strict=True)
     return {
-        "method": method,
-        "graph": "server" if method == FEDAVG else topology,
+        "method": str(method),
+        "graph": "server" if method.name == FEDAVG else topology,
         "rate": rate,
         "own": spread(own),
         "served": spread(served),
@@ -122,10 +148,12 @@ def row(model: MLP, method: str, topology: str, rate: float, seconds: float) -> 
 
 
 def compare(model: MLP) -> list[dict[str, Any]]:
-    rows = [
-        tuned_row(model, method, graph) for graph in ("ring", "exponential") for method in METHODS
-    ]
-    return [*rows, tuned_row(model, FEDAVG, "exponential")]
+    rows = []
+    for graph, names in ("ring", [AD_PSGD]), ("exponential", [AD_PSGD, FEDAVG]):
+        default = tuned_row(model, DEFAULT, graph)
+        equals = [with_equal_bytes(name, model, default["MB a node"]) for name in names]
+        rows += [default, *(tuned_row(model, one, graph) for one in (Method(AD_PSGD), *equals))]
+    return rows
 
 
 def shallow() -> list[dict[str, Any]]:
@@ -137,7 +165,9 @@ def deep() -> list[dict[str, Any]]:
 
 
 def long() -> list[dict[str, Any]]:
-    return [row(DEEP, method, "exponential", 0.1, 60) for method in ("default", PLAIN, FEDAVG)]
+    default = row(DEEP, DEFAULT, "exponential", 0.1, 60)
+    fedavg = with_equal_bytes(FEDAVG, DEEP, default["MB a node"], 60)
+    return [default, *(row(DEEP, method, "exponential", 0.1, 60) for method in (PLAIN, fedavg))]
 
 
 if __name__ == "__main__":
