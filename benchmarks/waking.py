@@ -4,6 +4,7 @@
 
 Two of six simulated nodes sleep from 30 s to 40 s, or for 100 cycles, while the others learn a new
 class of digits. The figure is the deepest fall of its recall at those four in the next 3 s.
+Each of the ten seeds has another digit as the new class.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1511, 1512, 1513])
+    parser.add_argument("--seeds", nargs="+", type=int, default=list(range(1511, 1521)))
     seeds, rows = parser.parse_args().seeds, []
     logging.getLogger("p2pfl").setLevel(logging.ERROR)
     for rule in "catch-up", "plain", "polynomial", "hinge":
