@@ -1,7 +1,8 @@
 """Tells peers the origin of a node's model, and acts on theirs (`core/results/origin.py`).
 
 The extension `origin` is read before the weights of its packet are. After any restore it goes with
-all weights. Before, it goes to a peer only until that has stated the same.
+all weights. Before, it goes to a peer only until that has stated the same, and has answered an
+exchange that carried it. A peer takes weights without an origin for those of the last one it read.
 
 A release up to 0.15 states no origin. Its model is a stranger's only if none of the other
 `trainers` that it names has trained this node's.
@@ -86,6 +87,8 @@ class Origins:
         self._raise_generation = raise_generation
         self._on_anew = on_anew
         self._stated: dict[str, Origin] = {}
+        self._sent: dict[str, Origin] = {}  # with the open exchange
+        self._delivered: dict[str, Origin] = {}
         self._offers: dict[int, Origin] = {}  # by the age of the weights that they came with
         self._shunned: dict[str, None] = {}
 
@@ -98,6 +101,10 @@ class Origins:
         stated = _stated_in(request) if request and isinstance(body, Flow) else None
         if stated is not None and stated[0] != self.own:
             self.own = self.own.merged(stated[0])  # this reply averages the two models
+        if self._delivered.get(peer) != self.own:
+            self._delivered.pop(peer, None)
+        if isinstance(body, Exchange):
+            put_bounded(self._sent, peer, self.own, self._limit)
         return {_EXTENSION: pack_origin(self.own, generation_of(self._state.age))}
 
     def _is_due(self, peer: str, body: Body, request: Packet | None) -> bool:
@@ -115,7 +122,8 @@ class Origins:
             return is_news and was_restored
         if request is not None and isinstance(request.body, Exchange):
             return is_news or was_restored or _EXTENSION in request.extensions
-        return isinstance(body, Exchange) and (is_news or was_restored)
+        is_delivered = self._delivered.get(peer) == self.own
+        return isinstance(body, Exchange) and (is_news or was_restored or not is_delivered)
 
     # --- receiving --------------------------------------------------------------------------------
 
@@ -128,6 +136,8 @@ class Origins:
             put_bounded(self.old_peers, peer, None, self._limit)
         if age:
             put_bounded(self.generations, peer, generation_of(age), self._limit)
+        if isinstance(packet.body, Flow) and peer in self._sent:
+            put_bounded(self._delivered, peer, self._sent.pop(peer), self._limit)
         if not self._is_gossiping() or self._node.trust.is_blocked(peer):
             return
         if (stated := _stated_in(packet)) is not None:
