@@ -23,6 +23,8 @@ FOUND = {
     42: "the kept model lacked what its node had trained alone",
     44: "a newcomer with an absent member's name ended the keeping of its classes",
     100: "two strangers mixed and stayed strangers, so a discarded model came back",
+    4197: "a node died when all who had trained its shared model were denied",
+    4398: "two nodes swapped their origins at the start, so a restore at one bound nobody",
 }
 
 

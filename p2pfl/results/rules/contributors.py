@@ -89,8 +89,10 @@ class Contributors:
 
     @property
     def missing(self) -> float:
-        """The share of those that do not."""
-        return len(self.awaited - self._record.training) / max(len(self.awaited), 1)
+        """The share of those that do not; 1 if all have been retired or denied."""
+        if not self.awaited:
+            return 1.0
+        return len(self.awaited - self._record.training) / len(self.awaited)
 
     @property
     def have_trained(self) -> bool:
