@@ -19,7 +19,8 @@ import numpy as np
 
 from p2pfl.core.events import Notice
 from p2pfl.core.generations import steps_of
-from p2pfl.core.results.provenance import SEALED, SHARED
+from p2pfl.core.results.listing import REPLACED_MAX
+from p2pfl.core.results.provenance import REPLACED, SEALED, SHARED
 from p2pfl.node.status import describe
 from p2pfl.sim.world import EPOCH_S
 from tests.sim.fleet_models import UPDATES_MAX, updates_in
@@ -81,7 +82,7 @@ class Memory:
 
     Attributes:
         decisions: those that it surely knows.
-        owed: (the time, the lost updates) of each replaced model that it must have kept.
+        owed: (the time, the lost updates, the steps) of each replaced model that it must have kept.
     """
 
     decisions: set = field(default_factory=set)
@@ -128,7 +129,7 @@ class Checks:
 
     # --- what happens ----------------------------------------------------------------------------
 
-    def on_restore(self, host, chosen, replaced, now):
+    def on_restore(self, host, chosen, replaced, steps, now):
         memory = self.memory[host]
         after_known = [one.order[0] + 1 for one in self.restores if one in memory.decisions]
         millisecond = max([int(1000 * (EPOCH_S + now)), *after_known])
@@ -136,7 +137,7 @@ class Checks:
         restore = Restore(chosen, replaced, order)
         self.restores.append(restore)
         memory.decisions.add(restore)
-        memory.owed.append((now, restore.discarded))
+        memory.owed.append((now, restore.discarded, steps))
 
     def on_ruling(self, host, ruling):
         self._rulings[ruling.state, ruling.node] = ruling
@@ -147,7 +148,7 @@ class Checks:
         unsaved = self._seen[host].updates
         self._unsaved |= unsaved if saved is None else unsaved & ~updates_in(saved.weights)
         memory = self.memory[host]
-        memory.owed = [(at, lost) for at, lost in memory.owed if at < now - WRITING_S]
+        memory.owed = [one for one in memory.owed if one[0] < now - WRITING_S]
 
     def look_at(self, host, now, *, is_restored=False):
         """Notice if a node's model has been replaced."""
@@ -166,10 +167,11 @@ class Checks:
         self._tell(f"  d{host.place} replaces {old} by {new}")
         if is_restored:
             self.restoring = None
-            self.on_restore(host, after.updates & (self._log.at <= before.at), before.updates, now)
+            chosen = after.updates & (self._log.at <= before.at)
+            self.on_restore(host, chosen, before.updates, before.steps, now)
             return
         lost = before.updates & ~after.updates
-        self.memory[host].owed.append((now, lost))
+        self.memory[host].owed.append((now, lost, before.steps))
         if after.steps >= before.steps:
             for restore in self.restores:
                 was_in_force = self._log.are_related(restore.training, before.updates)
@@ -264,7 +266,12 @@ class Checks:
             self.fail(f"d{host.place} advises `{named['command']}`, but lacks that model")
         kept = [updates_in(file.saved.weights) for file in host.disk.models.values()]
         owed, self.memory[host].owed = self.memory[host].owed, []
-        for at, lost in owed:
+        replaced = [one.provenance for one in host.disk.listing().models if one.reason == REPLACED]
+        for at, lost, steps in owed:
+            # by docs/which-model.md, the last one stays, and a number of the longest before it
+            longer = [one for one in replaced[1:] if steps_of(one.age) > steps]
+            if at < owed[-1][0] and len(longer) >= REPLACED_MAX - 1:
+                continue
             lost = lost & ~updates_in(host.node.state.x)
             fewest = min((lost & ~model).sum() for model in [*kept, np.zeros_like(lost)])
             if fewest >= TRAINED_UPDATES:

@@ -17,6 +17,7 @@ import numpy as np
 
 from p2pfl.build import restoring, retiring
 from p2pfl.config import NodeConfig
+from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.restore import restore
 from p2pfl.node.status import describe
@@ -315,18 +316,18 @@ class Fleet:
                 choice = self._some_model(host)
                 with as_state_dir(host.disk, LAYOUT, CONFIG.swarm, EPOCH_S + self.now) as path:
                     restore(path, choice)
-                self._on_restore(host, choice, host.disk.load().weights, saved.weights)
+                self._on_restore(host, choice, host.disk.load().weights, saved)
             self._start(host)
 
     def _some_model(self, host):
         listing = host.disk.listing()
         return pick(self.rng, ["latest", *listing.named(), *(model.id for model in listing.models)])
 
-    def _on_restore(self, host, choice, chosen, replaced):
-        chosen, replaced = updates_in(chosen), updates_in(replaced)
+    def _on_restore(self, host, choice, chosen, saved):
+        chosen, replaced = updates_in(chosen), updates_in(saved.weights)
         old, new = self.log.text(replaced), self.log.text(chosen)
         self._tell(f"d{host.place} restores '{choice}', {new}, in place of {old}")
-        self.checks.on_restore(host, chosen, replaced, self.now)
+        self.checks.on_restore(host, chosen, replaced, steps_of(saved.age), self.now)
 
     # --- calm ------------------------------------------------------------------------------------
 
