@@ -197,6 +197,11 @@ class Checks:
                 return False
         return True
 
+    def have_missed(self, members, absent):
+        """Whether the failure detector of each member has noticed that these devices are away."""
+        ids = {one.disk.node for one in absent}
+        return not any(ids & host.node.keeper.shared.record.here for host in members)
+
     def look_at_seal(self, host):
         """Check that a seal hides no newcomer; a calm may outlast that, as the next seal comes."""
         served, result = host.node.result(sealed=False), host.node.result()

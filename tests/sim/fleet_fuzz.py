@@ -42,7 +42,7 @@ CONFIG = NodeConfig.model_validate(
     }
 )
 MEETING_S = 120.0
-"""After the last repair, all members have mixed within this."""
+"""After the last repair, all members have mixed and have missed the absent within this."""
 SETTLING_CYCLES = 4
 PAUSES_S = (0.0, 0.0, 0.3, 1.0, 1.0, 3.0, 6.0, 15.0)
 
@@ -353,12 +353,18 @@ class Fleet:
 
     async def _meet(self):
         since, checks = self.now, self.checks
+
+        def is_over():
+            members = self._members()
+            absent = self._hosts(Presence.DOWN, Presence.PAUSED)
+            return checks.have_met(members, since) and checks.have_missed(members, absent)
+
         with suppress(TimeoutError):
             async with asyncio.timeout(MEETING_S):
-                while not (checks.failures or checks.have_met(self._members(), since)):  # noqa: ASYNC110
+                while not (checks.failures or is_over()):  # noqa: ASYNC110
                     await asyncio.sleep(CYCLE_S / 2)
                 return
-        self.checks.fail("the members do not train one model")
+        self.checks.fail("the members do not train one model, or take an absent one for alive")
 
     async def retire_the_absent(self):
         """In the end nobody is waited for, so that every export must cover all members."""
