@@ -25,6 +25,7 @@ FOUND = {
     100: "two strangers mixed and stayed strangers, so a discarded model came back",
     4197: "a node died when all who had trained its shared model were denied",
     4398: "two nodes swapped their origins at the start, so a restore at one bound nobody",
+    5230: "a seal from during a retirement hid the member that had come back",
 }
 
 

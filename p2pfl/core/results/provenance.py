@@ -10,7 +10,7 @@ own model is the *latest*.
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -319,16 +319,22 @@ def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | Non
         return False
     if later is not None and is_behind(sealed.age, later.age, _OUTGROWN_AGE):
         return False
-    if _lacks_member(sealed, latest if latest.is_shared else shared):
+    if _lacks_member(sealed, latest if latest.is_shared else shared, excluded):
         return False
     return not is_negligible(sealed, latest)
 
 
-def _lacks_member(sealed: Provenance, shared: Provenance | None) -> bool:
-    """Whether somebody has trained a later shared model, and not the sealed one."""
+def _lacks_member(sealed: Provenance, shared: Provenance | None, excluded: Collection[str]) -> bool:
+    """Whether somebody has trained a later shared model, and not the sealed one.
+
+    One that is back from a retirement counts as such, since nobody has kept its classes meanwhile.
+    """
     # a seal's time is when this node stored it, which may be long after it was made
     if shared is None or (shared.at <= sealed.at and shared.age <= sealed.age):
         return False
+    seal = sealed.sealed.seal if sealed.sealed else None
+    if seal and (seal.retired_by_id.keys() - excluded) & shared.contributors.keys():
+        return True
     # a seal gives only the beginning of the id of a trainer that its proposer did not know
     trainers = tuple(sealed.contributors)
     return not all(node.startswith(trainers) for node in shared.contributors)

@@ -291,7 +291,12 @@ class Seal:
     @property
     def retired(self) -> list[str]:
         """The sorted names of those that it marks as `RETIRED`."""
-        return sorted((self._marked(RETIRED) or {}).values())
+        return sorted(self.retired_by_id.values())
+
+    @property
+    def retired_by_id(self) -> dict[str, str]:
+        """The names by id of those that it marks as `RETIRED`."""
+        return self._marked(RETIRED) or {}
 
     @cached_property
     def gap(self) -> str:
