@@ -201,3 +201,14 @@ def test_the_search_for_harm_repeats_a_long_run_that_loses_only_early(command, l
     found = command("harm --mode long --first 0 --count 2")
     assert [row["norm"] for row in found["scripts"]] == [10, 15]
     assert [(row["script"], row["early gain"]) for row in found["repeated"]] == [(1, -5)]
+
+
+@pytest.mark.slow
+def test_a_drawn_absence_runs_with_classes_of_each_devices_own(load, monkeypatch):
+    if not load("_race.course").DEBIAN_DATA.exists():
+        pytest.skip("needs Debian's dataset-fashion-mnist")
+    absences = load("_harm.absences")
+    monkeypatch.setattr(absences, "SECONDS", 5)
+    swarm = absences.GossipDraw(depth=0, devices=3, split="own classes", step_s=0.025)
+    draw = absences.Absence(swarm, 3, "stop", data="", layer="", withholds_counts=False)
+    assert absences.absence(draw, 1, [])["accuracy"] > 40

@@ -117,7 +117,8 @@ def _give_data(task: Any, draw: Absence, rng: np.random.Generator) -> None:
 def absence(draw: Absence, seed: int, keys: Sequence[str]) -> Figures:
     """Return the accuracy of the served models over the last fifth of the run."""
     withheld = ["train.weighting=equal"] * draw.withholds_counts
-    arguments = scenario_of(draw.swarm, seed, [*withheld, *keys])
+    undealt = draw.swarm._replace(split="iid")  # `_give_data` deals the rows by the drawn split
+    arguments = scenario_of(undealt, seed, [*withheld, *keys])
     task = arguments["task"]["name"]
     _give_data(task, draw, np.random.default_rng(seed))
     if draw.layer:
