@@ -104,16 +104,22 @@ async def test_in_robust_mode_a_lie_about_the_weight_does_not_move_it(swarm):
 
 @pytest.mark.slow
 def test_on_slow_lines_with_sleepers_users_get_far_more_than_the_own_models():
-    nodes = Swarm(
-        "digits-numpy",
-        8,
-        partition="dirichlet:0.1",
-        compute={"distribution": "factors", "factors": [1, 2, 5, 10]},
-        network={"latency_s": 0.01, "up_bytes_per_s": 20e3, "down_bytes_per_s": 20e3},
-        churn={"mode": "on-off", "offline": 0.3, "session_s": 5, "state": "kept"},
-    )
-    nodes.run(12)
-    assert nodes.accuracy > max(0.8, nodes.trace.latest_accuracy + 0.03)
+    def scores(seed):
+        nodes = Swarm(
+            "digits-numpy",
+            8,
+            seed=seed,
+            partition="dirichlet:0.1",
+            compute={"distribution": "factors", "factors": [1, 2, 5, 10]},
+            network={"latency_s": 0.01, "up_bytes_per_s": 20e3, "down_bytes_per_s": 20e3},
+            churn={"mode": "on-off", "offline": 0.3, "session_s": 5, "state": "kept"},
+        )
+        nodes.run(12)
+        return nodes.accuracy, nodes.trace.latest_accuracy
+
+    # a few more bytes in a message move one seed's scores by several points
+    served, own = np.mean([scores(seed) for seed in range(5)], axis=0)
+    assert served > max(0.8, own + 0.03)
 
 
 @pytest.fixture
