@@ -200,6 +200,16 @@ def test_cycle_settings_are_estimated(nodes: list[FakeNode], expected: tuple[flo
     assert found == pytest.approx(expected, rel=0.01)
 
 
+def test_cycles_that_a_peer_has_called_do_not_shorten_the_estimated_pace():
+    node, began = FakeNode("a").runs(0, 0), 0.1
+    for number in range(40):
+        steps, period_s = (6, 0.06) if number % 2 else (8, 0.1)
+        seconds = steps * node.step_s
+        node.record(began + seconds, Cycle, number, steps, number, number, 0.1, seconds)
+        began += period_s
+    assert record(node).tables["node"]["train"]["cycle_min_s"] == pytest.approx(0.1)
+
+
 @pytest.mark.parametrize("every", [2.0, 6.0])
 def test_the_evaluation_interval_is_estimated(every: float) -> None:
     node = FakeNode("a").runs(0, 60)

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig, TrainConfig
 from p2pfl.core.codecs import CODECS
-from p2pfl.core.events import Evaluated, Exchanged, Outcome, Started, Stopped
+from p2pfl.core.events import Cycle, Evaluated, Exchanged, Outcome, Started, Stopped
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.record.journals import (
     ENDING_S,
@@ -240,6 +240,19 @@ def _estimates(nodes: Sequence[Journal], seconds: float) -> tuple[dict[str, Any]
     return tables, evidence
 
 
+def _paused_period_s(cycles: Sequence[Cycle]) -> float:
+    """Return the usual length of a node's cycles that end with a pause; 0 if few do.
+
+    A cycle that a peer has called has no pause, and about every second one is called.
+    """
+    periods = [
+        (one.seconds, (after.at - after.seconds) - (one.at - one.seconds))
+        for one, after in pairwise(cycles)
+    ]
+    paused = durations(period for seconds, period in periods if period > 1.1 * seconds)
+    return median(paused) if 3 * len(paused) > len(periods) else 0.0
+
+
 def _train_settings(trained: Sequence[Journal]) -> dict[str, Any]:
     """Estimate the `train` settings that explain the observed cycles.
 
@@ -254,7 +267,7 @@ def _train_settings(trained: Sequence[Journal]) -> dict[str, Any]:
     periods = [median(periods_of(of)) for of in cycles]
     # only nodes between the bounds of K train for just the target
     between = [s for s, k in zip(seconds, steps, strict=True) if 1 < k < most]
-    waiting = [period for period, s in zip(periods, seconds, strict=True) if period > 1.1 * s]
+    waiting = list(filter(None, map(_paused_period_s, cycles)))
     found = {
         "steps_max": most,
         "cycle_target_s": median(between) or max(usual.cycle_target_s, 1.25 * max(seconds)),
