@@ -42,7 +42,7 @@ CONFIG = NodeConfig.model_validate(
     }
 )
 MEETING_S = 120.0
-"""After the last repair, all members have mixed and have missed the absent within this."""
+"""After the last repair, all members have mixed and have noticed every absence within this."""
 SETTLING_CYCLES = 4
 PAUSES_S = (0.0, 0.0, 0.3, 1.0, 1.0, 3.0, 6.0, 15.0)
 
