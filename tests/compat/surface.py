@@ -27,6 +27,7 @@ from p2pfl.scenario.spec import Scenario
 
 MODELS = {"DeviceConfig": DeviceConfig, "Scenario": Scenario}
 TEXTS = ("*.md", "docs/**/*.md", "examples/*.py", "scenarios/*.py", "p2pfl/**/templates/*.py")
+BREAKS = AssertionError, AttributeError, ImportError, TypeError, ValueError, click.UsageError
 
 
 def command_lines(command=cli, path=()):
@@ -97,6 +98,8 @@ def python_lines(root):
 
 
 def python_line(name, found):
+    if typing.get_origin(found):  # only some releases of Python give a type alias a signature
+        return f"name {name}"
     is_model = inspect.isclass(found) and issubclass(found, BaseModel)
     try:
         given = inspect.signature(found).parameters.values()
@@ -127,7 +130,7 @@ def problem(line):
             check(rest)
         else:
             check_command(kind, rest.split())
-    except (AssertionError, AttributeError, ImportError, TypeError, click.UsageError) as error:
+    except BREAKS as error:
         return f"{line}: {error}"
     return None
 
@@ -171,7 +174,9 @@ def check_name(name):
 def check_call(text):
     """Bind the shortest and the longest call of the release, by position and by keyword."""
     name, _, given = text.removesuffix(")").partition("(")
-    signature = inspect.signature(pkgutil.resolve_name(name))
+    found = pkgutil.resolve_name(name)
+    assert not typing.get_origin(found), "a type alias must be listed as a name"
+    signature = inspect.signature(found)
     old = list(parse_parameters(given))
     for call in (old, [one for one in old if one.default is one.empty]):
         for last in (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD):

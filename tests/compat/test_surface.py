@@ -5,12 +5,15 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 
+import numpy as np
 import pytest
+from numpy.typing import NDArray
 
 from p2pfl.compat import names
-from tests.compat.surface import documented_names, problem, python_lines
+from tests.compat.surface import documented_names, problem, python_line, python_lines
 
 HERE = Path(__file__).parent
 RELEASES = (
@@ -65,6 +68,11 @@ def test_the_list_has_what_packages_export_and_what_classes_inherit(tmp_path):
         "p2pfl.core.wire.decode_header",
         "p2pfl.loop.Swarm.step",
     } <= names
+
+
+def test_a_type_alias_is_listed_as_a_name_on_every_python():
+    assert python_line("alias", Mapping[str, int]) == "name alias"
+    assert python_line("alias", NDArray[np.float32]) == "name alias"
 
 
 def test_the_manual_promises_no_more_of_the_core_than_extensions_import(tmp_path):
@@ -128,6 +136,7 @@ def test_importing_the_package_reads_none_of_the_tables():
         "choice run --engine never",
         "key Scenario churn.events[].no_such_key",
         "name p2pfl.ports.Learner.no_such_method",
+        "call p2pfl.core.topology.Members(*args, **kwargs)",
         "call p2pfl.configuring.from_mapping(values)",
         "call p2pfl.configuring.from_mapping(kind, values)",
         "call p2pfl.configuring.from_mapping(values, kind, *, source=)",
