@@ -5,7 +5,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -77,13 +76,14 @@ def test_the_workflow_runs_every_part():
     ],
 )
 def test_the_script_runs_all_or_one_part_and_fails_with_its_tests(tmp_path, words, code, targets):
-    """It installs nothing, since it is told that it is not root, and is given a Python."""
+    """It installs nothing, since it is told that it is not root. It leaves make its own Python."""
     (log := tmp_path / "log").touch()
-    make = 'echo "$*" >>"$LOG"; case $1 in test*) exit 1; esac'
-    for name, text in {"make": make, "id": "echo 1000"}.items():
+    make = 'echo "$*$PYTHON" >>"$LOG"; case $1 in test*) exit 1; esac'
+    fakes = {"make": make, "id": "echo 1000", "micromamba": 'echo micromamba >>"$LOG"'}
+    for name, text in fakes.items():
         (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / name).chmod(0o700)
-    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "PYTHON": sys.executable, "LOG": log}
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "LOG": log}
     done = subprocess.run([ROOT / ".ci/run", *words], env=environment, capture_output=True)
     assert (done.returncode, sorted(log.read_text().splitlines())) == (code, targets)
 
