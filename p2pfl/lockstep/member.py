@@ -18,6 +18,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import BYTES, Bytes, Encoded
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership.peer_table import PeerTable
@@ -418,7 +419,7 @@ class Member:
                 await self._leave_last_model(note)
             else:
                 self._warn(wording.repaired(before, note))
-            self.state.take_over(_weights(data), position.age)
+            self.state.replace_model(_weights(data), position.age, Cause.COMMON_MODEL)
             self.links.blobs.hold(data, position.model)  # a note may have changed meanwhile
         rounds.on_taken(note)
         self.state.adopt_age(position.age)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.parameters import Vector
 from p2pfl.core.wire.messages import AGE_MAX
@@ -30,7 +31,7 @@ class GossipBridge:
         """End the gossip, free its buffers, and return the weights that the run begins from."""
         state = self._state
         if state.mixes or list(state.open_exchanges):  # those under way end on the old array
-            state.take_over(state.x.copy(), state.age)
+            state.replace_model(state.x.copy(), state.age, Cause.COMMON_MODEL)
         state.mean, state.cues = SwarmMean(), None
         state.rule.reset(state.mixes)
         state.rule.base.weights = np.empty(0, np.float32)
@@ -63,7 +64,7 @@ class GossipBridge:
         """Make the run's common model the node's weights again."""
         if self._state.x is not common:
             self._before_mixing = None
-            self._state.take_over(common, self._state.age)
+            self._state.replace_model(common, self._state.age, Cause.COMMON_MODEL)
 
     # --- counts ----------------------------------------------------------------------------------
 

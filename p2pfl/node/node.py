@@ -546,7 +546,8 @@ class Node:
             serial=self._serial,
             spawn=self._spawn,
         )
-        self.state.before_take_over = self.restoring.before_take_over
+        self.state.before_replacement.append(self.restoring.before_replacement)
+        self.state.is_stranger = self.restoring.origins.is_stranger
         if self.restoring.capabilities:
             self.rpc.origin_rider = self.restoring.origins
             self.rpc.announced |= self.restoring.capabilities

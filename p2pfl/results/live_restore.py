@@ -10,6 +10,7 @@ import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
+from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.generations import GENERATION_MAX, generation_of
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.core.results.restoring import INITIAL, private_choice, restored_age
@@ -68,16 +69,13 @@ class LiveRestore:
         has_old_peers = bool(origins.old_peers)
         age = restored_age(chosen.age, self._highest_generation(), has_old_peers=has_old_peers)
         origins.own = origins.own.restored(node.id, self._keeper.results.today(), is_anew=is_anew)
-        state.start_lineage(chosen.weights.copy(), age)
-        self._keeper.forget_scores()
+        state.replace_model(chosen.weights.copy(), age, Cause.RESTORE)
         if node.current_run is not None:
             of_chosen = chosen.provenance
             node.current_run.on_restored({*of_chosen.contributors, *of_chosen.trained_by})
         self._share_restored(chosen)
         if is_anew:
             self._keeper.best.begin_anew()
-        node.puller.on_own_generation()
-        node.rest.wake(node.clock())
         self._restoring.replacements.tell(replaced.provenance, f"model '{choice}'")
         return Restored(chosen.provenance, replaced.provenance)
 

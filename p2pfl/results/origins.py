@@ -232,6 +232,11 @@ class Origins:
 
     # --- changes of the own model -----------------------------------------------------------------
 
+    def is_stranger(self, age: int) -> bool:
+        """Return whether the peer's weights of this age are known to be of another training."""
+        offer = self._offers.get(age)
+        return offer is not None and relation(self.own, offer) is Relation.STRANGER
+
     def on_replaced(self, age: int) -> None:
         """Take the origin of the peer's weights of this age, which replace the node's."""
         if (offer := self._offers.get(age)) is not None:

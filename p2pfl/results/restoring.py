@@ -12,6 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
+from p2pfl.core.exchange.replacement import KEPT, Cause
 from p2pfl.core.generations import age_of, generation_of, is_behind, steps_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.origin import Origin
@@ -68,6 +69,7 @@ class Restoring:
         self.serial = serial
         self._spawn = spawn
         self._has_resumed = saved.age > 0
+        self._caught_up_to = 0
         kept = (one.provenance for one in store.listing().models if one.reason == REPLACED)
         self._replaced_before = next(kept, None)
         self._has_replaced = self._replaced_before is not None
@@ -112,33 +114,33 @@ class Restoring:
         with_origin = replace(of_model, origin=self.origin)
         return with_origin.with_node_state(old_peers=tuple(self.origins.old_peers))
 
-    def before_take_over(self, age: int) -> None:
+    def before_replacement(self, age: int, cause: Cause) -> None:
         """Look at the model a last time, before weights of this age replace it."""
-        state = self._state
-        # a rollback keeps the age, and a run by epochs keeps its own models
-        if age == state.age or self.keeper.shared.has_common_end:
+        if self.keeper.shared.has_common_end:  # a run by epochs keeps its own models
             return
-        is_restored = generation_of(age) > generation_of(state.age)
-        if self._loses_training(age):
+        if cause.is_peers_model and self._loses_training(age, cause):
             # nothing is copied, since the node goes on with other arrays
             model = self.keeper.results.model(*self.present())
-            cause = "a restored model" if is_restored else "a peer's model"
-            self.replacements.add(model, f"{cause} of age {steps_of(age):,}")
+            whose = "a restored model" if cause is Cause.PEERS_RESTORE else "a peer's model"
+            self.replacements.add(model, f"{whose} of age {steps_of(age):,}")
             self._spawn(self.flush(), name="replaced model")
-        if is_restored:
+        if not KEPT[cause].scores:
             self.keeper.forget_scores()
             self._node.rest.wake(self._node.clock())
+        if cause is Cause.PEERS_RESTORE:
             # or a power cut would bring the discarded model back; the task runs after the change
             self._spawn(self._node.checkpointer.save_soon(), name="checkpoint")
-        self.origins.on_replaced(age)
+        if cause.is_peers_model:
+            self.origins.on_replaced(age)
+        self._caught_up_to = steps_of(age) if KEPT[cause].mean else 0
 
-    def _loses_training(self, age: int) -> bool:
+    def _loses_training(self, age: int, cause: Cause) -> bool:
         """Whether the model has training that a peer's model of this age may lack."""
         state = self._state
         if self._unmixed_steps() >= SETTLING_STEPS:
             return True
         has_swarms_training = state.mixes > 0 or state.lineage > 0
-        if generation_of(age) > generation_of(state.age) and has_swarms_training:
+        if cause is Cause.PEERS_RESTORE and has_swarms_training:
             return True
         return is_behind(state.age, age, state.staleness.catch_up_ratio) and self._is_trained()
 
@@ -150,9 +152,11 @@ class Restoring:
         return (self._has_resumed or has_run) and age >= DOWNLOAD_FROM_AGE
 
     def _unmixed_steps(self) -> int:
-        """Return the steps that the model has taken since it last mixed; 0 if it never has."""
+        """Return the steps that the model has taken without the swarm; 0 if it never has mixed."""
         state = self._state
-        return 0 if state.mean.weights is None else steps_of(state.age) - steps_of(state.mean.age)
+        if state.mean.weights is None:
+            return 0
+        return steps_of(state.age) - max(steps_of(state.mean.age), self._caught_up_to)
 
     def present(self) -> tuple[Vector, Provenance]:
         """Return the weights that have all of the node's training, which may still change."""
@@ -168,7 +172,6 @@ class Restoring:
         state, shared = self._state, self.keeper.shared
         before = generation_of(state.age)
         state.raise_generation(generation)
-        self._node.puller.on_own_generation()
         # or it would count as replaced, and a node that misses a member would stop serving it
         if (model := shared.model) is not None and generation_of(model.age) == before:
             age = age_of(generation, steps_of(model.age))

@@ -11,6 +11,7 @@ from p2pfl.build.restoring import restore
 from p2pfl.build.retiring import deny
 from p2pfl.cli.models import describe_provenance
 from p2pfl.config import NodeConfig
+from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.results.restoring import restored_provenance
 from p2pfl.core.wire.capabilities import Capability
@@ -245,7 +246,7 @@ def test_a_download_does_not_undo_a_restore_that_has_come_since():
         b.node.state.age += 1000
         pulling = asyncio.ensure_future(download.run(b.node.id, b.node.state.age))  # noqa: TID251
         await asyncio.sleep(0)
-        state.start_lineage(np.zeros_like(state.x), age_of(1, 1))
+        state.replace_model(np.zeros_like(state.x), age_of(1, 1), Cause.RESTORE)
         await pulling
         assert generations(a) == [1]
 

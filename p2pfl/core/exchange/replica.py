@@ -1,7 +1,7 @@
 """A node's own copy of the model: its weights and age, and all that changes them but a flow.
 
 It returns whole-vector arithmetic to the caller, as `exchange.py` describes. Replacing the weights
-starts a new *lineage*; flows and updates that were computed from the replaced ones are dropped.
+starts a new *lineage*; `replacement.py` says what that drops and what it keeps.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
 from p2pfl.core.exchange.mixing import (
     Mixing,
 )
+from p2pfl.core.exchange.replacement import KEPT, Cause
 from p2pfl.core.exchange.staleness import Staleness, caught_up
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import NEGLIGIBLE_AGE, age_of, generation_of, is_behind, steps_of
@@ -55,7 +56,9 @@ class Replica:
         cycle_steps, cycle_s: K of the latest cycle, and the mean time between cycles.
         mixes: how many exchanges have changed the weights.
         cues: tell the learner of those changes, if it has some.
-        before_take_over: is told the age of the weights that are about to replace these.
+        before_replacement: each is told the age of the weights that are about to replace these,
+            and the cause.
+        is_stranger: returns whether the peer's model of this age is of another training.
         mean: estimates the mean of the swarm's models.
         rule: what happens to a training update.
         catching_up: whether the node is behind, or fetching a model.
@@ -85,7 +88,8 @@ class Replica:
         self.cycle_s = 0.0
         self.mixes = 0
         self.cues: Cues | None = None
-        self.before_take_over: Callable[[int], None] = lambda _: None
+        self.before_replacement: list[Callable[[int, Cause], None]] = []
+        self.is_stranger: Callable[[int], bool] = lambda _: False
         self.lineage = 0
         self.mean = SwarmMean()
         self.rule = rule
@@ -277,21 +281,35 @@ class Replica:
 
     def roll_back(self, good: Vector) -> Mixing:
         """Restore earlier weights, (d,) float32, and start a new lineage."""
-        return self._replace(Encoded("float32", good.size, good.view(np.uint8)), self.age)
+        encoded = Encoded("float32", good.size, good.view(np.uint8))
+        return self._replace(encoded, self.age, cause=Cause.ROLLBACK)
 
     def take_over(self, weights: Vector, age: int) -> None:
-        """Announce that other weights replace the model, and then do as `start_lineage`."""
-        self.before_take_over(age)
-        self.start_lineage(weights, age)
+        """Replace the model with a peer's; see `replace_model`."""
+        self.replace_model(weights, age, self._cause_of(age))
 
-    def start_lineage(self, weights: Vector, age: int) -> None:
+    def _cause_of(self, peers_age: int) -> Cause:
+        if generation_of(peers_age) > generation_of(self.age):
+            return Cause.PEERS_RESTORE
+        is_new = is_behind(self.age, peers_age, self.staleness.catch_up_ratio)
+        # a revocation lowers the age of a model that may stem from the revoked node, and a robust
+        # node takes its peers' models only if it has none, or if all refuse its own
+        is_unsound = self.age < self.mean.age or self.robust is not None
+        if is_new or is_unsound or self.is_stranger(peers_age):
+            return Cause.NEWCOMER
+        return Cause.CATCH_UP
+
+    def replace_model(self, weights: Vector, age: int, cause: Cause) -> None:
         """Start a new lineage with these weights, (d,) float32, which are owned from now on."""
+        for listener in self.before_replacement:
+            listener(age, cause)
         self.x = weights
         if self.filter.has_scale and not self.distances.norm:
             # a node that began with zeros would judge distances by its first, tiny one
             self.distances.record_norm(math.sqrt(squared(weights)))
         self.lineage += 1
-        self.mean = SwarmMean()
+        if not (KEPT[cause].mean and self.mean.is_current(age)):
+            self.mean = SwarmMean()
         self.catching_up.on_replaced()
         self.staleness.time.on_replaced()
         self.age = min(age, AGE_MAX)
@@ -304,11 +322,13 @@ class Replica:
         is_stale = catching_up.is_stale if catching_up.is_behind else has_slept
         return self.staleness.weight(self.age, others_age) if is_stale else 0.0
 
-    def _replace(self, model: Encoded, age: int, kept: float = 0.0) -> Mixing:
+    def _replace(
+        self, model: Encoded, age: int, kept: float = 0.0, *, cause: Cause | None = None
+    ) -> Mixing:
         """Replace the weights atomically once `model` is fully decoded, but for the share `kept`.
 
         Work in progress finishes on the old array. Of two concurrent replacements, the first to
-        complete wins.
+        complete wins. Without a cause, the model is a peer's.
         """
         lineage, fresh = self.lineage, np.empty_like(self.x)
 
@@ -318,7 +338,7 @@ class Replica:
 
         def finalize(is_whole: bool) -> None:
             if is_whole and lineage == self.lineage:
-                self.take_over(fresh, age)
+                self.replace_model(fresh, age, cause or self._cause_of(age))
 
         return Mixing(model, copy, finalize)
 

@@ -16,7 +16,8 @@ import numpy as np
 from p2pfl.core.codecs import standalone
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, Transfer
-from p2pfl.core.generations import generation_of, steps_of
+from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.generations import steps_of
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Model, Pull
@@ -54,7 +55,8 @@ class Puller:
     _mixes_at_download: int = 0
 
     def __post_init__(self) -> None:
-        self._generation, self._is_new = generation_of(self.state.age), not self.state.age
+        self._has_resumed = self.state.age > 0
+        self.state.before_replacement.append(self._tell_of_restore)
         self.download = Download(self.state, self.peers, self.rpc, self.download_sources)
         self.uploads = Uploads(
             state=self.state,
@@ -69,7 +71,6 @@ class Puller:
 
     def tick(self) -> None:
         """Begin the download that an exchange showed to be due. Call this periodically."""
-        self._tell_of_restore()
         if self.state.catching_up.is_fetching:
             return
         if self.state.mixes > self._mixes_at_download:
@@ -77,19 +78,12 @@ class Puller:
         if older := self.state.catching_up.take_older():
             self.spawn(self.catch_up(*older), name="catch up")
 
-    def on_own_generation(self) -> None:
-        """Note that the node has raised its generation itself, and has taken over no model."""
-        self._generation = generation_of(self.state.age)
-
-    def _tell_of_restore(self) -> None:
+    def _tell_of_restore(self, age: int, cause: Cause) -> None:
         """Say why the training so far is gone; a node that has just begun has lost none."""
-        age = self.state.age
-        if generation_of(age) > self._generation and not self._is_new:
+        if cause is Cause.PEERS_RESTORE and (self._has_resumed or self.state.mixes):
             text = f"took over the model that a member has restored, at age {steps_of(age):,}"
             log.warning("%s", text)
             self.recorder.notice("restored", text)
-        self._generation = generation_of(age)
-        self._is_new = self._is_new and not self.state.mixes
 
     async def catch_up(self, node: str, age: int) -> None:
         """Pull the model of `node`, which has this age, if ours is far behind it."""

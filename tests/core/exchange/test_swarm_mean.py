@@ -5,6 +5,7 @@ from itertools import cycle, islice
 import numpy as np
 import pytest
 
+from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of
@@ -164,8 +165,28 @@ def test_a_sample_counts_by_its_importance(importance):
     assert mean.weights == pytest.approx(importance / 25)
 
 
-def test_no_estimate_of_replaced_weights_is_handed_out():
+@pytest.mark.parametrize("cause", Cause)
+def test_only_a_catch_up_keeps_the_estimate(cause):
     anna = gossip_state(full(0))
     anna.mean = seasoned()
-    anna.take_over(full(7), 1500)
-    assert (anna.swarm_model() == 7).all()
+    anna.replace_model(full(7), 1500, cause)
+    assert (anna.swarm_model() == (0 if cause is Cause.CATCH_UP else 7)).all()
+
+
+@pytest.mark.parametrize(
+    ("own_age", "age", "is_stranger", "served"),
+    [
+        pytest.param(1000, 1500, False, 0, id="a nap"),
+        pytest.param(1000, 2500, False, 7, id="most of the training is missed"),
+        pytest.param(1000, age_of(1, 1500), False, 7, id="a restore"),
+        pytest.param(1000, 1500, True, 7, id="another training"),
+        pytest.param(900, 1500, False, 7, id="a revocation has lowered the age"),
+    ],
+)
+def test_a_peers_model_leaves_the_estimate_only_if_it_continues_it(
+    own_age, age, is_stranger, served
+):
+    anna = gossip_state(full(0), age=own_age)
+    anna.mean, anna.is_stranger = seasoned(), lambda _: is_stranger
+    anna.take_over(full(7), age)
+    assert (anna.swarm_model() == served).all()
