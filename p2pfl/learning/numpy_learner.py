@@ -307,8 +307,7 @@ class NumpyLearner(Learner):
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
         self.layout = Layout(self._model.layout.entries, parts.facts)
         self._rng = np.random.default_rng(seed)
-        # a subclass may pass other weights to `step`, and a private cycle is one step
-        if type(self) is NumpyLearner and mechanism is None:
+        if mechanism is None:  # a private cycle is one step
             self.cues = Cues(self.layout.size, time.thread_time)
         if parts.task.is_embedded:
             self.predictor = partial(_predictor, self._model)

@@ -99,8 +99,7 @@ class SklearnLearner(Learner):
         self._initial = self.layout.flatten(self._arrays())
         self._rng = np.random.default_rng(seed)
         self.headroom = _headroom_of(model)
-        if type(self) is SklearnLearner:  # a subclass may pass other weights to `step`
-            self.cues = Cues(self.layout.size, time.thread_time)
+        self.cues = Cues(self.layout.size, time.thread_time)
         if parts.task.is_embedded:
             self.predictor = partial(_predictor, deepcopy(model))
         self.evaluation_steps = None

@@ -84,14 +84,24 @@ def test_an_own_learner_that_passes_other_weights_on_gets_no_flow_into_its_updat
     np.testing.assert_array_equal(update.delta, twin.step(twin.initial(), 3, None).delta)
 
 
-def test_private_steps_and_a_subclass_take_their_whole_cycle():
-    class Own(NumpyLearner):
-        pass
-
+def test_private_steps_take_their_whole_cycle():
     parts = prepare(find_task("digits-numpy"), "cues")
     mechanism = Mechanism(Budget(PrivacyConfig(epsilon=3)), np.random.default_rng(0).bytes)
     assert NumpyLearner(parts, parts.train, 0, mechanism).cues is None
-    assert Own(parts, parts.train, 0).cues is None
+
+
+@pytest.mark.parametrize(("passed", "steps"), [(read_only, 1), (np.copy, 3)])
+def test_a_subclass_heeds_a_call_unless_it_passes_other_weights_on(passed, steps):
+    class Own(NumpyLearner):
+        def step(self, weights, steps, momentum):
+            return super().step(passed(weights), steps, momentum)
+
+    parts = prepare(find_task("digits-numpy"), "cues")
+    learner, start = Own(parts, parts.train, 0), Base()
+    start.weights = learner.initial()
+    learner.cues.follow = partial(start.follow, learner.initial())
+    learner.cues.is_called = True
+    assert learner.step(read_only(start.weights), 3, None).steps == steps
 
 
 def test_an_estimator_has_the_headroom_of_its_solver():

@@ -105,8 +105,8 @@ class Cues:
 
 def cues_for(cues: Cues | None, start: Vector) -> Cues | None:
     """Return the cues for steps from these weights; None unless they are the node's, read-only."""
-    # An own learner may pass a copy to the one that it wraps. Flows would not move that copy, and
-    # so they would end up in the update.
+    # A subclass or a wrapper may pass a copy to a built-in `step`. Flows would not move that copy,
+    # and so they would end up in the update.
     return None if start.flags.writeable else cues
 
 

@@ -147,7 +147,7 @@ class TorchLearner(Learner):
         self._device.check_precision()
         self.layout = self._weights.layout
         self.is_lean = self.layout.size > PART_VALUES and type(self) is TorchLearner
-        if type(self) is TorchLearner and mechanism is None and self._weights.is_exact:
+        if mechanism is None and self._weights.is_exact:
             self.cues = Cues(self.layout.size, time.thread_time)
         self.has_private = self._weights.has_private
         self.norm_layers = self._weights.norm_layers
