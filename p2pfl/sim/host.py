@@ -22,7 +22,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.node import Node
 from p2pfl.ports import Executor, Learner, Update, Wrapper
 from p2pfl.sim.disk import Disk
-from p2pfl.sim.loop import HostContext
+from p2pfl.sim.loop import HostContext, compute
 from p2pfl.sim.stepwise import Deferring, Timeline, take_steps
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Device:
                 batchable.begin(weights, steps, momentum)
         elif function == self._learner.evaluate:
             steps = EVALUATION_STEPS
-        await asyncio.sleep(self.seconds(steps))
+        await compute(self.seconds(steps))
         return function(*args)
 
     async def _stepwise(

@@ -1,7 +1,7 @@
 """An asyncio event loop in virtual time, which jumps to the next timer when all tasks wait.
 
-Tasks and callbacks inherit a `HostContext`. While a host is paused, its callbacks are held; they
-run when it resumes.
+Tasks and callbacks inherit a `HostContext`. While a host is paused or stalled, its callbacks are
+held; they run when it resumes. A stall also stops its computations, which `compute` models.
 
 Time is in integer nanoseconds. Callbacks due at the same time run in the order of scheduling. If
 all tasks wait and no timer is set, the loop raises `Deadlock` and names the tasks. It has no
@@ -16,6 +16,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
+from functools import partial
 from types import CoroutineType
 from typing import Any, NoReturn, TypeVar
 
@@ -41,18 +42,22 @@ class Escape(P2pflError):  # noqa: N818
 
 
 class HostContext:
-    """The loop's state for one host: whether it is paused, and its held callbacks.
+    """The loop's state for one host: whether it is paused or stalled, and its held callbacks.
 
     Args:
         name: shown in error messages.
 
     Attributes:
         variables: tasks and callbacks started in this context belong to the host.
+        stalls: those in effect, which began at `stalled_since_ns`.
+        stalled_ns: the length of all earlier ones.
     """
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.is_paused = False
+        self.stalls: list[object] = []
+        self.stalled_since_ns = self.stalled_ns = 0
         self.held: list[_Handle] = []
         self.variables = Context()
         self.variables.run(HOST.set, self)
@@ -219,7 +224,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                 continue
             if self._paused:
                 host = handle.context.get(HOST)
-                if host is not None and host.is_paused:
+                if host is not None and (host.is_paused or host.stalls):
                     host.held.append(handle)
                     continue
             try:
@@ -244,6 +249,38 @@ class VirtualLoop(asyncio.BaseEventLoop):
         """Release a host's held callbacks, in order."""
         if host.is_paused:
             host.is_paused = False
+            self._run_held(host)
+
+    def stall(self, host: HostContext) -> Callable[[], None]:
+        """Take the processor from a host; return a function that ends this stall only."""
+        if not host.stalls:
+            host.stalled_since_ns = self.now_ns
+        host.stalls.append(stall := object())
+        self._paused[host] = None
+        return partial(self._end_stall, host, stall)
+
+    def release(self, host: HostContext) -> None:
+        """End a host's pause and all its stalls, so that its process can end."""
+        for stall in list(host.stalls):
+            self._end_stall(host, stall)
+        self.resume(host)
+
+    def stalled_s(self, host: HostContext | None) -> float:
+        """For how long a host has been stalled so far, in all."""
+        if host is None:
+            return 0.0
+        lasting_ns = self.now_ns - host.stalled_since_ns if host.stalls else 0
+        return (host.stalled_ns + lasting_ns) / NS
+
+    def _end_stall(self, host: HostContext, stall: object) -> None:
+        if stall in host.stalls:
+            host.stalls.remove(stall)
+            if not host.stalls:
+                host.stalled_ns += self.now_ns - host.stalled_since_ns
+                self._run_held(host)
+
+    def _run_held(self, host: HostContext) -> None:
+        if not (host.is_paused or host.stalls):
             del self._paused[host]
             self._due.extend(host.held)
             host.held.clear()
@@ -307,6 +344,26 @@ def run(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion on a new virtual loop."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main)
+
+
+def stall_meter() -> Callable[[], float]:
+    """Return a function that tells for how long the calling host has been stalled since now."""
+    loop, host = asyncio.get_running_loop(), HOST.get()
+    if not isinstance(loop, VirtualLoop):
+        return lambda: 0.0
+    before_s = loop.stalled_s(host)
+    return lambda: loop.stalled_s(host) - before_s
+
+
+async def compute(seconds: float) -> None:
+    """Wait until the calling host has had its processor for so long."""
+    stalled_s, made_up_s = stall_meter(), 0.0
+    loop = asyncio.get_running_loop()
+    ends = loop.time() + seconds
+    await asyncio.sleep(seconds)
+    while stalled_s() > made_up_s:
+        made_up_s = stalled_s()
+        await asyncio.sleep(ends + made_up_s - loop.time())
 
 
 def _nothing() -> None:

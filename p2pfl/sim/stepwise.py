@@ -19,6 +19,7 @@ from p2pfl.core.cycle.cues import Cues, Follow
 from p2pfl.core.parameters import Vector, chunks, read_only
 from p2pfl.core.plan import Plan
 from p2pfl.ports import Learner, Update
+from p2pfl.sim.loop import stall_meter
 
 
 class Timeline:
@@ -44,6 +45,7 @@ class Timeline:
         self._step_s = step_s
         self._loop = asyncio.get_running_loop()
         self._began = self._loop.time()
+        self._stalled_s = stall_meter()
         self._ended = 0
         self._stop = steps
 
@@ -51,7 +53,7 @@ class Timeline:
         """Return how many steps have begun, which no cue can change any more."""
         if not self._step_s:
             return self._stop
-        by_clock = int((self._loop.time() - self._began) / self._step_s)
+        by_clock = int((self._loop.time() - self._began - self._stalled_s()) / self._step_s)
         return min(max(by_clock, self._ended) + 1, self._stop)
 
     async def next_stop(self) -> int:
@@ -59,7 +61,16 @@ class Timeline:
         cues, reached = self._cues, self._loop.create_future()
 
         def end_of_stop() -> asyncio.TimerHandle:
-            return self._loop.call_at(self._began + self._stop * self._step_s, _reach, reached)
+            stalled_s = self._stalled_s()
+            ends = self._began + stalled_s + self._stop * self._step_s
+            return self._loop.call_at(ends, reach, stalled_s)
+
+        def reach(foreseen_stalls_s: float) -> None:
+            nonlocal timer
+            if self._stalled_s() > foreseen_stalls_s:
+                timer = end_of_stop()
+            elif not reached.done():  # its node may have been stopped at the same instant
+                reached.set_result(None)
 
         self._stop = self.last
         timer = end_of_stop()
@@ -135,11 +146,6 @@ async def take_steps(
         with _ahead(learner.plan, before):
             total = _joined(total, step(read_only(weights + total.delta), ended - before))
     return total
-
-
-def _reach(reached: asyncio.Future[None]) -> None:
-    if not reached.done():  # its node may have been stopped at the same instant
-        reached.set_result(None)
 
 
 @contextmanager

@@ -345,7 +345,7 @@ class World:
         process.transport.is_unplugged = process.device.is_off = True
         process.transport.is_asleep = silently
         self._mark_down(host, process)
-        self.loop.resume(host.context)
+        self.loop.release(host.context)
         if process.task is not None:
             process.task.cancel()
 
@@ -357,6 +357,7 @@ class World:
         process.is_stopping = True
         process.pauses = 1
         self.resume(host)
+        self.loop.release(host.context)
         self._recorder.on_down(host.place)
         process.task.cancel()
         await asyncio.wait([process.task])

@@ -143,12 +143,22 @@ class Swarm:
         """Freeze nodes; what is sent to them waits."""
         self._faults.append(self._add("faults", {"pause": who, "until": NEVER_S}))
 
+    def starve(self, *who: str, cpu_share: float = 0.03, every_s: float = 0.1) -> None:
+        """Leave nodes only a share of their processor; they still count as up.
+
+        Args:
+            every_s: they get that share once in this time. So by default they are steadily slow,
+                and with `every_s=3` they run in bursts.
+        """
+        event = {"starve": who, "cpu_share": cpu_share, "every_s": every_s}
+        self._faults.append(self._add("faults", event))
+
     def cut(self, *who: str) -> None:
         """Partition these nodes from all others; they stay connected to each other."""
         self._faults.append(self._add("faults", {"partition": [who]}))
 
     def heal(self) -> None:
-        """End all pauses and partitions, and restart the killed nodes."""
+        """End all pauses, starving and partitions, and restart the killed nodes."""
         self._check_open()
         for event in self._faults:
             event["until"] = self.seconds

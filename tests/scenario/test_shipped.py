@@ -26,6 +26,7 @@ OTHERS = {
     "hello-8": ["duration.seconds=12"],
     "ring-16": [NUMPY, "duration.cycles=80"],
     "stragglers": [NUMPY, "duration.seconds=15"],
+    "starved": [],
     "lossy-wifi": [NUMPY, "duration.seconds=12"],
     "blackout": [
         NUMPY,

@@ -164,4 +164,4 @@ def test_only_given_bounds_are_expected() -> None:
 def test_every_kind_of_fault_has_a_description_and_a_message() -> None:
     for kind in FAULTS.values():
         assert kind.about
-        assert kind.message.format("n1", "n2", all="n1 | n2", by_s=5.0) != kind.about
+        assert kind.message.format("n1", "n2", all="n1 | n2", by_s=5.0, cpu_percent=3) != kind.about

@@ -18,8 +18,9 @@ from p2pfl.errors import StateError
 from p2pfl.loop.background.runtime import Attend, Runtime
 from p2pfl.loop.background.timing import Timing
 from p2pfl.sim.host import Host, Process
+from p2pfl.sim.loop import compute
 from p2pfl.sim.program import Program
-from p2pfl.sim.threads import VirtualQueue, in_thread, sleep, wait
+from p2pfl.sim.threads import VirtualQueue, in_thread, wait
 from p2pfl.sim.world import World
 
 T = TypeVar("T")
@@ -44,7 +45,8 @@ def runtime_of(
         return next(readings) * (_PASS_S + _PASS_S_PER_VALUE * size)
 
     def take_steps(steps: int) -> None:
-        sleep(host.process.device.seconds(steps) if host.process else steps * host.step_s)
+        seconds = host.process.device.seconds(steps) if host.process else steps * host.step_s
+        wait(partial(compute, seconds))
 
     return Runtime(
         timing=Timing(world.clock(host), cpu_clock, VirtualQueue, lambda: 0.0),

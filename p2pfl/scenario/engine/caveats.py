@@ -159,8 +159,9 @@ def _of_names(scenario: Scenario) -> Iterator[str]:
 def _of_events(scenario: Scenario) -> Iterator[str]:
     if any(event.lost_state and event.start is None for event in scenario.churn.events):
         yield "churn.events: lost_state does nothing without start"
-    if any("by_s" in e.model_fields_set and e.kind != "clock_jump" for e in scenario.faults.events):
-        yield "faults.events: by_s does nothing for a built-in fault other than clock_jump"
+    for key, kind in {"by_s": "clock_jump", "cpu_share": "starve", "every_s": "starve"}.items():
+        if any(key in one.model_fields_set and one.kind != kind for one in scenario.faults.events):
+            yield f"faults.events: {key} does nothing for a built-in fault other than {kind}"
 
 
 def _of_topology(scenario: Scenario) -> Iterator[str]:

@@ -230,7 +230,8 @@ class Director:
             missed += [index for group in groups for index in group if index in stage.ended]
         affected = [] if kind.who == "islands" else [index for group in groups for index in group]
         listed = [self._names_text(group) for group in groups]
-        text = kind.message.format(*listed, all=" | ".join(listed), by_s=event.by_s)
+        figures = {"by_s": event.by_s, "cpu_percent": 100 * event.cpu_share}
+        text = kind.message.format(*listed, all=" | ".join(listed), **figures)
         if event.kind == "pause":
             self.done["frozen"] += len(affected)
         undo = guarded(f"fault '{event.kind}'", INJECTORS[event.kind])(stage, event, *groups)

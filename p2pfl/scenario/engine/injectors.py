@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from p2pfl.scenario.engine.stage import Stage, Undo
+from p2pfl.scenario.engine.starving import Starving
 from p2pfl.scenario.spec import FAULTS, FaultEvent, FaultKind
 
 Injector: TypeAlias = Callable[..., Undo]
@@ -56,6 +57,11 @@ def _hold(stage: Stage, _: FaultEvent, one: Sequence[int], other: Sequence[int])
 def _pause(stage: Stage, _: FaultEvent, nodes: Sequence[int]) -> Undo:
     # pauses nest: a node resumes when the last one ends
     return _undo_all([stage.pause(index) for index in nodes])
+
+
+@fault("starve")
+def _starve(stage: Stage, event: FaultEvent, nodes: Sequence[int]) -> Undo:
+    return _undo_all([Starving(stage, at, event.cpu_share, event.every_s).end for at in nodes])
 
 
 @fault("disk_full")

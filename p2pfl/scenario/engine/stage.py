@@ -79,6 +79,13 @@ class Stage(Protocol):
         """
         ...
 
+    def stall(self, index: int) -> Undo:
+        """Take the processor from a node, if it is alive; return a function that gives it back.
+
+        Unlike a pause, this leaves the node up in every figure. A kill or a stop ends the stall.
+        """
+        ...
+
     def damage(self, index: int, event: FaultEvent) -> Undo:
         """Inject a disk or clock fault; return a function that repairs it."""
         ...

@@ -17,7 +17,7 @@ import asyncio
 import math
 import subprocess
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
@@ -80,6 +80,8 @@ class NodeProcess:
         self.cycles = self.sent = 0
         self._command, self._guard = tuple(command), guard
         self._lost: list[Path] = []
+        self._stalls: list[object] = []
+        self._is_suspended = False
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -114,14 +116,38 @@ class NodeProcess:
             raise NetworkError(f"{self.name} cannot be started: {error.strerror}") from None
         self.condition, self.began = Condition.RUNNING, now
         self.starts += 1
+        self._stalls.clear()
+        self._is_suspended = False
 
     def signal(self, name: SignalName, condition: Condition, now: float) -> None:
         """Send a signal to the running process and record the resulting condition."""
         assert self._process is not None
         if condition is not Condition.RUNNING:
             self.mark_down(now - UNFLUSHED_S)
-        send_signal(self._process, name)
         self.condition = condition
+        if name in ("SIGSTOP", "SIGCONT"):
+            self._suspend_or_continue()
+        else:
+            send_signal(self._process, name)
+
+    def stall(self) -> Callable[[], None]:
+        """Stop the process without a change of its condition; return what ends this stall only."""
+        self._stalls.append(stall := object())
+        self._suspend_or_continue()
+
+        def end() -> None:
+            if stall in self._stalls:
+                self._stalls.remove(stall)
+                self._suspend_or_continue()
+
+        return end
+
+    def _suspend_or_continue(self) -> None:
+        """Signal only a change, since pauses and stalls overlap, and Windows counts suspensions."""
+        is_due = self.condition is Condition.FROZEN or (self.is_alive and bool(self._stalls))
+        if self._process is not None and is_due != self._is_suspended:
+            self._is_suspended = is_due
+            send_signal(self._process, "SIGSTOP" if is_due else "SIGCONT")
 
     def mark_down(self, now: float) -> None:
         """Close the current uptime interval."""

@@ -375,6 +375,10 @@ class ProcessStage(Stage):
 
         return resume
 
+    def stall(self, index: int) -> Undo:
+        """See `Stage`; it sends SIGSTOP."""
+        return self.nodes[index].stall()
+
     def _wake(self, index: int) -> None:
         """Restore the links of a sleeping node."""
         for undo in self._asleep.pop(index, ()):
@@ -433,11 +437,11 @@ class ProcessStage(Stage):
         """Run scheduled calls when due; an exception in one ends the run."""
         await self._has_begun.wait()
         while True:
-            self._scheduler.run(blocking=False)
+            next_s = self._scheduler.run(blocking=False)
             if self._network is not None:
                 calls = self._network.take_update_calls()
                 self._update_calls += [(self.now(), *ends) for ends in calls]
-            await asyncio.sleep(TICK_S)
+            await asyncio.sleep(TICK_S if next_s is None else min(next_s, TICK_S))
 
     async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
         """Wait until each of the first nodes has trained and found all others.

@@ -119,6 +119,12 @@ class HostStage(Stage):
         (world.sleep if asleep else world.pause)(host)
         return lambda: world.resume(host, process)
 
+    def stall(self, index: int) -> Undo:
+        """See `Stage`."""
+        if not self.is_alive(index):
+            return lambda: None
+        return self._world.loop.stall(self._world.hosts[index].context)
+
     def damage(self, index: int, event: FaultEvent) -> Undo:
         """Fill a host's disk, tear its next checkpoint, or advance its clock."""
         host = self._world.hosts[index]

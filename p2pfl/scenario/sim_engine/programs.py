@@ -158,7 +158,7 @@ class ProgramStage(HostStage):
         super().kill(index)
         if index in self._budgets:  # its next start may come before the node has unwound
             self._budgets[index].close()
-        self._world.loop.resume(self._world.hosts[index].context)
+        self._world.loop.release(self._world.hosts[index].context)
         if running := self._running.pop(index, None):
             running.task.cancel()
 
@@ -169,7 +169,7 @@ class ProgramStage(HostStage):
         running.turns.interrupt(running.stand_ins.terminate)
         while host.presence is Presence.PAUSED:
             self._world.resume(host)
-        self._world.loop.resume(host.context)
+        self._world.loop.release(host.context)
 
     def pause(self, index: int, *, asleep: bool = False) -> Undo:
         """Freeze a program, with its node if it has one."""

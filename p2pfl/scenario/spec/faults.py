@@ -116,6 +116,11 @@ FAULTS: dict[str, FaultKind] = {
     "pause": FaultKind(
         "frozen, with all connections open (SIGSTOP)", "{0} frozen", "running", "must"
     ),
+    "starve": FaultKind(
+        "they run for only `cpu_share` of the time, also after a restart, and count as up",
+        "{0} starved, at {cpu_percent:g} % of the processor",
+        "some",
+    ),
     "disk_full": FaultKind("checkpoints cannot be written", "disks of {0} full", "some"),
     "torn": FaultKind(
         "a power cut interrupts the next checkpoint",
@@ -145,6 +150,12 @@ class FaultEvent(Table):
     at: NonNegative
     until: Positive | None = Field(None, description="when it is repaired; None: never")
     by_s: Positive = Field(60.0, description="how far a clock jumps")
+    cpu_share: float = Field(
+        0.03, ge=0.001, lt=1, description="the share of its processor that a starved node gets"
+    )
+    every_s: float = Field(
+        0.1, ge=0.01, description="it gets that share once in this time; seconds make it bursts"
+    )
 
     @model_validator(mode="after")
     def _check_kind(self) -> FaultEvent:

@@ -31,6 +31,7 @@ from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.scenario.process_engine.processes import UNFLUSHED_S, NodeProcess
 from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes, stalls_by_progress
 from p2pfl.scenario.spec import Scenario
+from p2pfl.support.system import send_signal
 from tests.lan.transport.test_http import come_true
 
 LIVE = (
@@ -158,6 +159,30 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         stage.pause(1)
         old()
         assert conditions(stage) == "RFR", "a pause ends with its incarnation"
+
+
+async def test_a_stall_leaves_a_node_up_and_overlaps_with_pauses_and_stops(tmp_path, monkeypatch):
+    sent = []
+
+    def send(process, name):
+        sent.append(name)
+        send_signal(process, name)
+
+    monkeypatch.setattr("p2pfl.scenario.process_engine.processes.send_signal", send)
+    async with running_stage(tmp_path, scenario(2)) as stage:
+        await begin(stage, [])
+        stall = stage.stall(0)
+        assert (conditions(stage), sent) == ("RR", ["SIGSTOP"])
+        stage.pause(0)()
+        pause = stage.pause(0)
+        stall()
+        assert sent == ["SIGSTOP"], "neither ends the other"
+        pause()
+        stall = stage.stall(0)
+        stage.stop(0)
+        stall()
+        stage.stall(0)
+        assert sent == ["SIGSTOP", "SIGCONT", "SIGSTOP", "SIGCONT", "SIGTERM"]
 
 
 @pytest.mark.slow
