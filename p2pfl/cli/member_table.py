@@ -61,4 +61,5 @@ def _standing(node: Mapping[str, Any]) -> str:
     if state == DENIED and node["denied_at"]:
         return f"{DENIED} at {node['denied_at']}"
     words = [state] if state in _NOT_ALIVE else [Status.ALIVE, "" if state in _USUAL else state]
+    words += ["overloaded"] if node["overloaded"] else []
     return ", ".join(filter(None, (*words, node["reach"])))

@@ -98,6 +98,8 @@ FaultKind: TypeAlias = Literal[
 
 FALL, CHANCE = "score-fell", "at-chance"
 """The kinds of notice that warn of a model's score."""
+OVERLOADED = "overloaded"
+"""The kind of notice of a node that stands still for most of the time; a start has one at most."""
 
 STALENESS_EDGES = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, math.inf)
 """Cycles: an exchange is counted where edge <= staleness < next edge."""

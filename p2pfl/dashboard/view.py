@@ -102,7 +102,7 @@ FIELDS = (
     Field("plan_left", "plan left", "what is left of its data plan", "bytes"),
     Field("downloaded", "downloaded", "share of the swarm's model that it has pulled", "ratio"),
     Field("told_ago_s", "updated", "age of these figures", "ago", ""),
-    Field("remarks", "remarks", "refusals, faults and throttling", "text"),
+    Field("remarks", "remarks", "overload, refusals, faults and throttling", "text"),
     Field("incarnation", "incarnation", "how often it was started", "count", ""),
     Field("address", "address", "network address", "text"),
     Field("node", "id", "node id", "text"),
@@ -369,6 +369,7 @@ def _node(
         "address": next(iter(member["addresses"]), None),
         "own_steps": max(steps, default=None),
         "throttled": throttled if isinstance(throttled, str) else "",
+        "overloaded": reported.get("overloaded") is True and _is_here(member, absence),
         "heard_ago_s": _heard_ago_s(member, reported, absence),
         "refusals": status["refusals"].get(node, {}),
         "suspended": status["suspended"].get(node),
@@ -376,6 +377,10 @@ def _node(
         "denied_at": absence.get("denied_at"),
     }
     return data | {"remarks": remarks(data)}
+
+
+def _is_here(member: Mapping[str, Any], absence: Mapping[str, Any]) -> bool:
+    return not absence and member["status"] != Status.DEAD
 
 
 def _state(member: Mapping[str, Any], reported: object, absence: Mapping[str, Any]) -> object:
@@ -400,12 +405,13 @@ def _heard_ago_s(
 
 
 def remarks(node: Mapping[str, Any]) -> str:
-    """Summarise a node's denial, suspension, refusals, faults and throttling."""
+    """Summarise a node's denial, overload, suspension, refusals, faults and throttling."""
     counts: Mapping[str, int] = node["refusals"]
     refused = {why: times for why, times in counts.items() if why in _REFUSALS}
     faults = {why: times for why, times in counts.items() if why not in _REFUSALS}
     where = f"at {node['denied_at']}" if node.get("denied_at") else "by this node's owner"
     parts = [f"denied {where}"] if node["denied"] else []
+    parts += ["overloaded"] if node.get("overloaded") else []
     parts += [f"suspended: {_format_counts(node['suspended'])}"] if node["suspended"] else []
     parts += [f"refused: {_format_counts(refused)}"] if refused else []
     parts += [f"faults: {_format_counts(faults)}"] if faults else []

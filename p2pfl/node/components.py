@@ -8,6 +8,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
+from p2pfl.core.lateness import Lateness
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
@@ -42,6 +43,7 @@ class Components(Protocol):
     layout: Layout
     clock: Clock
     cpu_clock: Clock
+    lateness: Lateness
     started_at: float
     transport: Transport
     scratch: Scratch

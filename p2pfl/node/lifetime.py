@@ -20,6 +20,7 @@ from p2pfl.core import events
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.generations import steps_of
 from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.node.overload import LoadWatch
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.trust import ProofQueue
@@ -224,6 +225,7 @@ class Lifetime:
         node = self.node
         state, members, present = node.state, node.members, 1
         overlay: Overlay | None = None
+        load = LoadWatch(node)
         while True:
             if error := node.recorder.lack_of_memory or node.recorder.rule_error:
                 raise error  # or it would train on, and never mix
@@ -259,9 +261,7 @@ class Lifetime:
                 node.recorder.fault("unresolved", detail)
             node.throttle.report()
             node.incompatible.warn_if_alone()
-            due = node.clock() + _UPKEEP_S
-            await asyncio.sleep(_UPKEEP_S)
-            state.link_policy.meter.on_timer(node.clock() - due)
+            await load.sleep(_UPKEEP_S)
 
     async def _sample_device(self, monitor: DeviceMonitor) -> None:
         """Sample the device for the throttle; return if nothing uses the samples."""

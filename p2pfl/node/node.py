@@ -15,6 +15,7 @@ from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.exchange.swarm_mean import SwarmMean
+from p2pfl.core.lateness import Lateness
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
@@ -209,6 +210,7 @@ class Node:
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()
         self.transport, self.learner, self.cpu_clock = transport, learner, cpu_clock
+        self.lateness = Lateness()
         self._rng = rng
         self._executor = executor
         self._learner_executor = learner_executor or executor

@@ -17,7 +17,7 @@ from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import Basis
 from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
-from p2pfl.node import member_status, weighting
+from p2pfl.node import member_status, overload, weighting
 from p2pfl.ports import Evaluation
 from p2pfl.support.text import LINE_MAX, first_figures, one_line
 from p2pfl.support.units import list_text, size_text
@@ -141,6 +141,7 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "bytes_in": lambda node: node.transport.traffic.bytes_in,
     "bytes_out": lambda node: node.transport.traffic.bytes_out,
     "throttled": lambda node: "; ".join(node.throttle.throttled),
+    "overloaded": lambda node: overload.tells_of_overload(node) or None,
 }
 """The status fields that every node gossips; `dashboard.view` defines how they are shown."""
 
@@ -173,6 +174,7 @@ def describe(node: Components) -> dict[str, Any]:
     left_out = len(measured.metrics) - len(metrics) if measured else 0
     warnings = [
         *of_score.values(),
+        *([overload.WARNING] if overload.tells_of_overload(node) else ()),
         *node.trust.warnings(),
         *node.incompatible.warnings(),
         *(node.responder.fault_models.warnings if node.responder.fault_models else ()),
@@ -255,6 +257,7 @@ def describe(node: Components) -> dict[str, Any]:
         "score_fell": int(FALL in of_score),
         "at_chance": int(CHANCE in of_score),
         "throttled": list(node.throttle.throttled),
+        "overloaded": overload.tells_of_overload(node),
         "energy_j": node.throttle.energy_j,
         "fault_model": node.config.fault_model,
         "is_keyed": node.transport.authenticates,

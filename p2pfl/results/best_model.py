@@ -28,6 +28,7 @@ from p2pfl.core.results.node_state import Baseline
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.core.results.score import Score
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.node.overload import overloaded_members
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 from p2pfl.results.model_writer import ModelWriter
 from p2pfl.results.result_store import ResultStore
@@ -294,7 +295,8 @@ class BestModel:
         known = set(self.warnings)
         changes, now, r2 = self._shared.record.changes, self._node.clock(), found.metrics.get("r2")
         narrow, momentum = found.narrow_accuracy, self._node.state.rule.momentum.factor
-        self._watch.record(score, found.chance, age, changes, now, narrow, r2, momentum)
+        overloaded = overloaded_members(self._node)
+        self._watch.record(score, found.chance, age, changes, now, narrow, r2, momentum, overloaded)
         for kind, text in self.warnings.items():
             if kind not in known:
                 log.warning("%s", text)

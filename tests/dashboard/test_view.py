@@ -45,7 +45,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
     keys = {field["key"] for field in found["fields"]}
     assert set(found["nodes"][0]) == keys | OPTIONAL | {
         *("is_self", "addresses", "throttled", "holding", "refusals", "suspended", "denied"),
-        "denied_at",
+        *("denied_at", "overloaded"),
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])
 

@@ -102,7 +102,7 @@ CLAIMS = [
         extension: data denied load pace retired time
         fact: bytes_sent counted limited_by missed retired since trained
         status: bytes_in bytes_out cycle_s cycles downloaded own_steps recent recent_ago_s staleness
-            state throttled
+            overloaded state throttled
         """,
     ),
     claim(

@@ -40,7 +40,7 @@ from p2pfl.ports import (
 )
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import SimSigner
-from p2pfl.sim.loop import VirtualLoop, run
+from p2pfl.sim.loop import HOST, VirtualLoop, run
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
 
 NAMES = ["a1", "b2", "c3", "d4", "e5", "f6"]
@@ -258,6 +258,7 @@ class Swarm:
         return [self.start_averaging(NAMES[i], x, **options) for i, x in enumerate(models)]
 
     async def _run(self, name: str, node: Node) -> None:
+        HOST.set(self.network.hosts[node.transport.address].context)  # so that it can be stalled
         self.ended[name] = await node.run()
 
     async def stop(self, name: str) -> None:

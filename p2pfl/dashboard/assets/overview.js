@@ -152,7 +152,7 @@ export class Overview {
     met.sort((a, b) => here.has(b) - here.has(a) || hasAlarm(b) - hasAlarm(a) || swarm.nameOf(a.node).localeCompare(swarm.nameOf(b.node), "en", { numeric: true }));
     const columns = [
       ["name", "node", (node) => swarm.nameOf(node.node)],
-      ["state", "state", stateOf],
+      ["state", "state", (node) => stateOf(node) + (node.overloaded ? ", overloaded" : "")],
     ];
     if (this.report && !swarm.view.roster) columns.push(["rows", "rows", (node) => write.count(siteOf(node)?.rows)]);
     if (scores.length) {

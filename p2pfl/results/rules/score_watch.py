@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from p2pfl.core.events import CHANCE, FALL
@@ -65,6 +65,7 @@ class ScoreWatch:
         self._peak = self._narrow_peak = -math.inf
         self._good_at = 0.0
         self._momentum = 1.0
+        self._overloaded: Sequence[str] = ()
         self._fell_at: float | None = None
         self._at_chance_since: float | None = None
 
@@ -128,6 +129,7 @@ class ScoreWatch:
         narrow: float | None = None,
         r2: float | None = None,
         momentum: float = 1.0,
+        overloaded: Sequence[str] = (),
     ) -> None:
         """Take an evaluation.
 
@@ -137,8 +139,9 @@ class ScoreWatch:
             changes: who joined and left, oldest first.
             r2: the share of the targets' variance that a regression explains.
             momentum: the factor by which the swarm's momentum lengthens the steps.
+            overloaded: the names of the members that say so.
         """
-        self._momentum = momentum
+        self._momentum, self._overloaded = momentum, overloaded
         window = self._window
         window.append((now, *_figures(score, narrow)))
         while len(window) > _WINDOW_SCORES and now - window[1][0] >= _WINDOW_S:
@@ -178,7 +181,7 @@ class ScoreWatch:
             else:
                 what = f"the accuracy has fallen from {self._peak:.3f} to {level:.3f}"
             who = _suspects(changes, self._good_at, self._fell_at, now)
-            advice = f"`p2pfl models` lists earlier models{self._of_momentum()}"
+            advice = f"`p2pfl models` lists earlier models{self._likely_cause()}"
             self.warnings[FALL] = f"{what}; {who}; {advice}"
 
     def _judge_chance(
@@ -196,10 +199,13 @@ class ScoreWatch:
                 f"the accuracy stays at {level:.3f}, and guessing gives {chance:.3f}; "
                 f"{_suspects(changes, since, since + _WINDOW_S, now)}; check that labels and "
                 "preprocessing are those of the other nodes, and the learning rate"
-                f"{self._of_momentum()}"
+                f"{self._likely_cause()}"
             )
 
-    def _of_momentum(self) -> str:
+    def _likely_cause(self) -> str:
+        if self._overloaded:
+            names = list_text([f"'{name}'" for name in self._overloaded], _NAMED)
+            return f"; {names} {'is' if len(self._overloaded) == 1 else 'are'} overloaded"
         if self._momentum <= 1:
             return ""
         return (

@@ -46,3 +46,14 @@ def test_a_fall_and_guessing_name_the_key_only_while_the_momentum_acts(factor):
     assert len(watch.warnings) == 2
     for text in watch.warnings.values():
         assert ("up to 3 times" in text and "train.momentum = 0" in text) == (factor > 1)
+
+
+def test_an_overloaded_member_is_named_in_place_of_the_momentum():
+    watch = ScoreWatch()
+    for now in range(60):
+        score = Score(0.9 if now < 20 else 0.5, 1.0, 200)
+        watch.record(score, 0.5, 1000, [], now, momentum=3.0, overloaded=["pi"])
+    assert len(watch.warnings) == 2
+    for text in watch.warnings.values():
+        assert text.endswith("; 'pi' is overloaded")
+        assert "momentum" not in text
