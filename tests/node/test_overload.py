@@ -87,7 +87,7 @@ def test_a_fallen_score_names_the_member_that_is_overloaded(caplog):
             a.node.learner.evaluate = lambda weights: evaluate(-weights)
             await asyncio.sleep(30)
 
-    play(story)
+    play(story, status={"enabled": True})
     warnings = [text for text in caplog.messages if text.startswith("the accuracy")]
     assert warnings
     assert all(text.endswith("; 'c' is overloaded") for text in warnings)
