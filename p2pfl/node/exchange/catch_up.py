@@ -176,8 +176,11 @@ class Puller:
 
     async def _pull(self, node: str) -> Model | None:
         """Fetch a member's whole model, since robust mode judges no parts."""
-        if node in self.peers.reachability.cannot_be_called():
-            return await self.uploads.next_model(node)
+        cannot_be_called = self.peers.reachability.cannot_be_called
+        if node in cannot_be_called():
+            uploaded = await self.uploads.next_model(node)
+            if uploaded is not None or node in cannot_be_called():
+                return uploaded
         config = self.rpc.config
         timeout_s = 10.0 + 4 * self.state.x.size / config.limits.body_min_bytes_per_s
         model, _ = await pull(self.rpc, node, Pull(standalone(config.gossip.codec)), timeout_s)

@@ -23,6 +23,7 @@ from p2pfl.core.wire.messages import Busy, Exchange, Model, Packet, Reason, Refu
 
 _NEXT_EXCHANGE_S = 10.0
 """Longer than a node that waits for something pauses between its exchanges."""
+_LOOK_AGAIN_S = 0.25
 _NO_MODEL_RETRY_S = 0.5
 _INTRODUCTIONS_KEPT = 64
 
@@ -80,13 +81,18 @@ class Uploads:
             awaited.set_result(Model(request.age, payload))
 
     async def next_model(self, peer: str) -> Model | None:
-        """Wait for the model of a member's next exchange; None if none comes in time."""
+        """Wait for the model of a member's next exchange, for as long as it cannot be called.
+
+        Returns:
+            None if none comes in time, or if the member answers a dial-back or dies first.
+        """
         awaited: asyncio.Future[Model] = asyncio.get_running_loop().create_future()
         self._awaited[peer] = awaited
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_NEXT_EXCHANGE_S):
-                    return await awaited
-            return None
+                    while not awaited.done() and peer in self.reachability.cannot_be_called():
+                        await asyncio.wait([awaited], timeout=_LOOK_AGAIN_S)
+            return awaited.result() if awaited.done() else None
         finally:
             del self._awaited[peer]
