@@ -256,6 +256,8 @@ class Lifetime:
                     )
             if state.robust is not None and state.distances.needs_resync():
                 self.tasks.spawn(node.puller.resync(), name="rescue")
+            elif state.distances.may_be_split and node.initiator.partners.are_few():
+                self.tasks.spawn(node.puller.join_majority(), name="rescue")
             for exchange in state.expire(now):
                 detail = f"exchange {exchange.seq % SEQS_PER_INCARNATION} with {exchange.peer[:8]}"
                 node.recorder.fault("unresolved", detail)

@@ -59,6 +59,8 @@ _INITIAL_CLIP_FRACTION = 0.1
 """The clip radius until then, as a fraction of the reach; applies after every restart."""
 _VOTERS_PER_WITNESS = 3
 """The verdicts of the latest `rescue_after` times so many peers are remembered."""
+_LASTING_REFUSALS = 10
+"""So many refusals in a row by one peer are no passing disagreement, and cost one penalty point."""
 
 
 class Admitted(NamedTuple):
@@ -103,13 +105,16 @@ class DistanceFilter:
         update_norm: mean l2 norm of a training update.
         refused_by: peers that refused our model for its distance since the last successful mix.
         witnesses: how many peers could refuse it, where one-way links leave fewer than usual.
+        may_be_split: one peer keeps refusing it; whoever acts on that resets this.
     """
 
     def __init__(self, config: RobustConfig, limit: int) -> None:
         self.norm = self.update_norm = 0.0
         self.refused_by: set[str] = set()
         self.witnesses = config.rescue_after
+        self.may_be_split = False
         self._config, self._limit = config, limit
+        self._refusals_in_a_row: dict[str, int] = {}
         self._peers: dict[str, tuple[float, int]] = {}
         self._radii: dict[str, float] = {}
         self._has_refused: dict[str, bool] = {}
@@ -124,12 +129,20 @@ class DistanceFilter:
     def record_acceptance(self, peer: str) -> None:
         """Record that `peer` mixed its model with ours."""
         self.refused_by.clear()
+        self._refusals_in_a_row.pop(peer, None)
         self._record_verdict(peer, has_refused=False)
 
     def record_refusal(self, peer: str) -> None:
         """Record that `peer` refused our model for its distance."""
         self.refused_by.add(peer)
         self._record_verdict(peer, has_refused=True)
+        refusals = self._refusals_in_a_row.get(peer, 0) + 1
+        put_bounded(self._refusals_in_a_row, peer, refusals, self._limit)
+        self.may_be_split |= refusals % _LASTING_REFUSALS == 0
+
+    def keeps_refusing(self, peer: str) -> bool:
+        """Whether `peer` has refused our model many times since the two last mixed."""
+        return self._refusals_in_a_row.get(peer, 0) >= _LASTING_REFUSALS
 
     def _record_verdict(self, peer: str, *, has_refused: bool) -> None:
         voters = _VOTERS_PER_WITNESS * self._config.rescue_after

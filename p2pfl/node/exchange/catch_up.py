@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pfl.core.codecs import standalone
+from p2pfl.core.codecs import encode, standalone
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.byzantine import distance_and_norm
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, Transfer
 from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.generations import steps_of
@@ -144,6 +145,31 @@ class Puller:
                 return
             await asyncio.sleep(_RESYNC_PAUSE_S)
         state.distances.forget_verdicts()
+
+    async def join_majority(self) -> None:
+        """End a split of a robust swarm: take the median if most models are out of our reach.
+
+        A node with few neighbours can be on the smaller side of a split, and yet be refused by only
+        one of them. That peer may be Byzantine, so the models of random members decide.
+        """
+        state = self.state
+        if state.catching_up.is_fetching or state.robust is None:
+            return
+        state.distances.may_be_split = False
+        if self.rng.random() < 0.5:  # two equal halves that act at once would only swap models
+            return
+        with state.catching_up.fetching(Transfer.PULL):
+            models = await self._pull_some(state.robust.config.bootstrap_models)
+            payloads = [model.payload for model in models if model.payload is not None]
+            far = sum(distance_and_norm(state.x, p)[0] > state.distances.reach for p in payloads)
+            pulled = len(models)
+            if pulled < _MIN_MODELS - 1 or 2 * far <= pulled:
+                return
+            if pulled < _MIN_MODELS:  # with ours, one attacker does not control the median
+                models.append(Model(state.age, encode("float32", state.x.copy(), self.rng)))
+            await drive(state.catch_up_with_median(models))
+        log.info("far from most members; caught up to the median of %d models", len(models))
+        self.recorder.notice("resynced", f"far from most: {len(models)} models")
 
     def _others(self) -> list[str]:
         linked = filter(self.is_linked, self.members.verified())

@@ -397,7 +397,8 @@ class Initiator:
 
     def _on_too_far(self, peer: str) -> None:
         """With too few peers to prove our model wrong, insisting would get this node suspended."""
-        if len(self.members.verified()) <= self.config.robust.rescue_after:
+        is_split = self.state.distances.keeps_refusing(peer) and self.partners.are_few()
+        if is_split or len(self.members.verified()) <= self.config.robust.rescue_after:
             self.partners.backoff_until[peer] = self.clock() + _TOO_FAR_BACKOFF_S
 
     def _was_only_behind(self, peer: str) -> bool:

@@ -172,6 +172,11 @@ class Partners:
             self.rpc.recorder.rule_failed(error)
             return self._neighbours
 
+    def are_few(self) -> bool:
+        """Whether the swarm can split without any node being refused by most of its neighbours."""
+        is_small = len(self.neighbours()) <= self.rpc.config.robust.rescue_after
+        return is_small or not self.rule.links_all
+
     def is_linked(self, peer: str) -> bool:
         """Whether the topology lets this node take a peer's model to catch up."""
         return not self.is_exact or peer in self.neighbours()
