@@ -279,8 +279,7 @@ def _open_state_directory(
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)
         ready.budget.budget.inherited = guarantee_of(lasting.protected.mark)
         role.spend(ready.budget)
-    if is_replaced:
-        set_aside(path)
+    former = set_aside(path) if is_replaced else None
     with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
         file.write(f"{transport.port}\n".encode())
     seeds = advertising.seed_addresses(transport.listening, config, config.peers)
@@ -311,6 +310,10 @@ def _open_state_directory(
     models = KeptModels(files, config.kept_models_bytes, time.time)
     if ready.choose_start is not None:
         saved = ready.choose_start(saved, models)
+    if former is not None:
+        from p2pfl.node.start import after_set_aside
+
+        saved = after_set_aside(former.provenance, saved, learner, files)
     checkpoints.save_frozen(learner.frozen)
     state_files.save_task(path, role.recipe)
     return _StateFiles(state, invitation, checkpoints, models, scratch, saved)

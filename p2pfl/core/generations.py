@@ -46,6 +46,11 @@ def next_generation(generation: int, *, has_old_peers: bool) -> int:
     return min(generation + 1, GENERATION_MAX)
 
 
+def leading_steps(age: int) -> int:
+    """The `age=` of a loop's weights that replace a model of this age, or of up to twice that."""
+    return 20 * max(steps_of(age), 100)
+
+
 def is_behind(age: int, others_age: int, ratio: float) -> bool:
     """Whether a model is of an earlier generation, or has under this share of another's steps."""
     generation, steps = divmod(others_age, 1 << _STEP_BITS)

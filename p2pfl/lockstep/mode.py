@@ -11,6 +11,7 @@ from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.relay import Relay
 from p2pfl.node.components import Components
 from p2pfl.node.mode import Routine
+from p2pfl.node.start import with_members_of
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
@@ -38,6 +39,7 @@ class LockstepMode:
     def __init__(
         self, node: Components, *, keeper: Keeper, swaps: MomentSwaps | None, spawn: Spawn
     ) -> None:
+        self._keeper = keeper
         keeper.shared.has_common_end = True
         relay = Relay(node, spawn)
         self.member = Member(
@@ -72,7 +74,7 @@ class LockstepMode:
 
     async def provenance(self) -> Provenance:
         """Tell which members' updates are in the model."""
-        return self.member.provenance()
+        return with_members_of(self._keeper.latest(), self.member.provenance())
 
     async def complete(self, saved: Checkpoint) -> Checkpoint:
         """Return the checkpoint as it is, since the node's weights are the common model."""

@@ -20,6 +20,7 @@ from p2pfl.core.results.listing import surplus
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, UNKNOWN, Provenance
 from p2pfl.errors import ConfigError
 from p2pfl.node.node import Node
+from p2pfl.node.start import in_place_of
 from p2pfl.ports import Checkpoint, Executor, Learner, ModelFiles, StoredModel
 
 log = logging.getLogger(__name__)
@@ -208,7 +209,7 @@ def convert_checkpoint(
         return None
     before = found.saved.provenance
     provenance = _converted(before) if saved.age > 0 else UNKNOWN
-    saved = replace(saved, peers=found.saved.peers, provenance=provenance)
+    saved = in_place_of(found.saved, replace(saved, provenance=provenance))
     try:
         files.write_copy(found, SHARED if before.is_shared else HISTORY)
         if saved.age > 0 and not before.is_shared:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.exchange.replacement import Cause
-from p2pfl.core.generations import GENERATION_MAX, generation_of
+from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.core.results.restoring import INITIAL, private_choice, restored_age
 from p2pfl.errors import ConfigError, StateError, TaskError
@@ -104,7 +104,8 @@ class LiveRestore:
         if learner.is_loop or not learner.has_data:
             raise ConfigError(
                 "only a node that trains a task or a table knows the initial weights; run the "
-                "command at one, or stop all loops and start each with resume=False"
+                "command at one, or restart one loop from new weights with resume=False, "
+                f"age={leading_steps(self._state.age)}, for one start"
             )
         try:
             weights = await self._restoring.serial(learner.initial)

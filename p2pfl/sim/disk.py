@@ -157,8 +157,16 @@ class Disk:
         self.forget_model()
         self.questions, self.quota = {}, None
 
+    def set_aside(self, layout: Layout) -> Listed | None:
+        """Erase a model of another layout, which a real node moves away; return its checkpoint."""
+        latest = self.listing().latest
+        if latest is None or latest.layout == layout.digest:
+            return None
+        self.forget_model()
+        return latest
+
     def forget_model(self) -> None:
-        """Erase what a real node sets aside when its program brings another model."""
+        """Erase all files that belong to the model."""
         self.newest = self.previous = None
         self.newest_layout = self.previous_layout = None
         self.models = {}

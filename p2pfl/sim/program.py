@@ -24,6 +24,7 @@ class Program:
         config: in place of the world's.
         follower: replaces the node when the swarm agrees on another model.
         choose_start: returns what the node starts from in place of its checkpoint.
+        replaces_model: another model on the disk is set aside, and not refused.
         services: run beside each node until it stops, by name.
         learner_executor: runs the jobs of a learner that blocks, as a joined loop's does.
         keeps_models: whether the node saves checkpoints and keeps models; a roster's site does not.
@@ -36,6 +37,7 @@ class Program:
     services: Mapping[str, Service] = field(default_factory=dict)
     learner_executor: Executor | None = None
     keeps_models: bool = True
+    replaces_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,6 +37,7 @@ from p2pfl.node import Node, check_config
 from p2pfl.node.model_change import convert_checkpoint, run_following
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.recorder import BUG
+from p2pfl.node.start import after_set_aside
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
 from p2pfl.sim.disk import Disk, OpenDisk
@@ -281,6 +282,7 @@ class World:
         )
         clock = self.clock(host)
         files = OpenDisk(disk, learner.layout, lambda: transport.is_unplugged)
+        former = disk.set_aside(learner.layout) if program.replaces_model else None
         saved = None
         if program.follower is not None:
             saved = convert_checkpoint(files, learner, program.follower)
@@ -290,6 +292,8 @@ class World:
         )
         if program.choose_start is not None:
             saved = program.choose_start(saved, models)
+        if former is not None:
+            saved = after_set_aside(former.provenance, saved, learner, files)
         announcement = PeerAnnouncement(
             (host.address,), disk.node, config.swarm, learner.layout.digest, name=host.name
         )

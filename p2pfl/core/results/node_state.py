@@ -1,6 +1,6 @@
 """What a node knows of itself and its swarm, whichever model it trains.
 
-It is stored beside a model's provenance, and stays when a restore replaces that model.
+It is stored beside a model's provenance; `node/start.py` says what stays with another model.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ class NodeState:
         excluded: the ids for which it did not wait.
         baseline: never sent.
         old_peers: the ids of the members that were last heard with a release before 0.4.
+        is_just_restored: a restore has written this checkpoint, while the node was stopped.
     """
 
     data_mark: str = ""
@@ -103,3 +104,4 @@ class NodeState:
     baseline: Baseline | None = None
     old_peers: tuple[str, ...] = ()
     denials: tuple[Denial, ...] = ()
+    is_just_restored: bool = False

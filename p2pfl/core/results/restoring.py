@@ -41,6 +41,7 @@ def restored_provenance(
         teacher="",  # it may be as spoilt as what is replaced
         kept_classes=(),
         training_time=None,
+        is_just_restored=True,
         baseline=baseline and replace(baseline, has_fallen=False, warning="", present=None),
     )
     return replace(

@@ -12,6 +12,7 @@ from itertools import count
 from pathlib import Path
 
 from p2pfl.core.parameters import Layout
+from p2pfl.core.results.listing import Listed
 from p2pfl.errors import StateError
 from p2pfl.lan.storage.checkpoint_file import FROZEN, MODELS, NEWEST, PREVIOUS
 from p2pfl.lan.storage.documents_file import DOCUMENTS
@@ -31,14 +32,15 @@ def has_other_model(state_dir: Path, layout: Layout) -> bool:
     return not {fixed, latest.layout if latest else ""} <= {"", layout.digest}
 
 
-def set_aside(state_dir: Path) -> None:
-    """Move them out of a locked state directory, and say where they are.
+def set_aside(state_dir: Path) -> Listed | None:
+    """Move them out of a locked state directory, say where they are, and return the checkpoint.
 
     Raises:
         StateError: they cannot be moved.
     """
     if not any((state_dir / name).exists() for name in _OF_THE_MODEL):
-        return
+        return None
+    latest = list_models(state_dir).latest
     folders = (state_dir / f"earlier-{number}" for number in count(1))
     folder = next(one for one in folders if not one.exists())
     try:
@@ -52,3 +54,4 @@ def set_aside(state_dir: Path) -> None:
             "--state-dir"
         ) from None
     log.warning("this node had another model before; `p2pfl models %s` lists what is kept", folder)
+    return latest

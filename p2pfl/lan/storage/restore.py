@@ -32,6 +32,7 @@ from p2pfl.lan.storage.kept_models import (
     keep_copy,
     list_models,
 )
+from p2pfl.node.start import in_place_of
 from p2pfl.support.atomic_write import atomic_write
 
 _CONVERTIBLE = ("table-spec", "scaling")
@@ -87,7 +88,7 @@ def _replace_checkpoint(state_dir: Path, chosen: CheckpointFile, now: float) -> 
             own = latest.saved
             keep_copy(state_dir, latest, own, REPLACED)
             replaced = own.provenance.with_last_score()
-            saved = replace(saved, own_steps=own.own_steps, cycles=own.cycles, peers=own.peers)
+            saved = in_place_of(own, saved)
     node = chosen.about.get("node", "")
     provenance = restored_provenance(saved.provenance, replaced, listing, node=node, now=now)
     with atomic_write(state_dir / NEWEST, keep=state_dir / PREVIOUS, private=True) as file:

@@ -87,13 +87,11 @@ class SimulatedRunner:
             if host.node is not None:
                 raise StateError(f"a node runs on the simulated host {host.name} already")
             host.kept_models_bytes = ready.config.kept_models_bytes
-            latest = host.disk.listing().latest
-            if ready.replaces_model and latest and latest.layout != ready.learner.layout.digest:
-                host.disk.forget_model()
             program = Program(
                 ready.learner,
                 ready.config,
                 choose_start=ready.choose_start,
+                replaces_model=ready.replaces_model,
                 services={"attend": attend},
                 learner_executor=in_thread,
             )

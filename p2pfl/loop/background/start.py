@@ -3,6 +3,7 @@
 A program that loads weights means to train them, and one that merely runs again means to continue.
 Whichever is put aside is kept (`p2pfl models`), and the user is told unless it was untrained.
 An unfinished run by epochs goes on from the checkpoint, since only that has the steps it counts.
+So does the first start after a restore, since the program's file has what that has discarded.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from p2pfl.core.generations import age_of, generation_of, leading_steps, steps_of
 from p2pfl.core.parameters import Layout, Vector, squared
 from p2pfl.core.parameters.initial import UNRELATED, trained_arrays
 from p2pfl.core.results.listing import model_id
@@ -25,6 +27,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.model_file import LOOP_STARTS
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.node import Node
+from p2pfl.node.start import in_place_of
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, pack_json, unpack_json
 from p2pfl.support.spool import tell
@@ -40,11 +43,12 @@ _WARM_UP = 0.25
 """Weights that have come less than this share of the checkpoint's way are still the first ones."""
 _STARTS_KEPT = 8
 _RELATED_COSINE = 0.5
-_LEAD = 20
 _HEAD_START = 100
 """A peer with fewer steps has merely begun the same run a moment earlier."""
 _BEGAN = "began"
 """The note with `Learner.began_from`, for a run by epochs that goes on after a restart."""
+_GENERATION = "generation"
+"""The note with that of the model from which the program last started, unless it was 0."""
 
 IF_JOINT_RUN: Any = object()
 """As `resume`: True in an unfinished run with others, whose steps older weights would undo."""
@@ -73,8 +77,24 @@ class LoopStart:
 
     def choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
         """Return what the node starts from, given its checkpoint; None is the model at age 0."""
+        self._follow_restore(saved)
         if self._resume is IF_JOINT_RUN:
             self._resume = saved is not None and _is_in_joint_run(saved.provenance, models)
+        start = self._choose(saved, models)
+        if start is not None and (generation := generation_of(start.age)):
+            self._learner.notes = {**self._learner.notes, _GENERATION: pack_json(generation)}
+        return start
+
+    def _follow_restore(self, saved: Checkpoint | None) -> None:
+        if saved is not None and saved.provenance.node_state.is_just_restored:
+            self._resume = True
+            log.warning(
+                "this start goes on from the model of `p2pfl restore`, age %d, and not from the "
+                "weights in your model",
+                steps_of(saved.age),
+            )
+
+    def _choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
         layout = self._learner.layout
         own = self._learner.initial()
         digest = blake2b(own.data, digest_size=8).hexdigest()
@@ -100,24 +120,8 @@ class LoopStart:
                 return saved
             if saved.mean is not None and np.allclose(own, saved.mean):  # as `close` left it
                 return replace(saved, weights=saved.mean.copy())
-            ours, theirs = (np.linalg.norm(_sample(x) - first) for x in (own, saved.weights))
-            is_loaded = ours > _WARM_UP * theirs and are_related(layout, own, saved.weights)
-            # under privacy, nothing is known of how loaded weights were trained
-            if not is_loaded or self._learner.budget is not None:
-                log.warning(
-                    "the model continues from this node's checkpoint, age %d; if you have loaded "
-                    "weights to train from, give resume=False",
-                    saved.age,
-                )
-                return saved
-            if _is_in_unfinished_run(saved.provenance, models) and not self._next_run:
-                log.warning(
-                    "run %d has not ended, so it goes on from this node's checkpoint, age %d, and "
-                    "not from the weights in your model, which may lack its last epochs; "
-                    "resume=False trains those through the whole schedule",
-                    saved.provenance.run,
-                    saved.age,
-                )
+            if why := self._why_not_loaded(own, first, saved, models):
+                log.warning("%s", why)
                 return saved
         self._checkpoint_age = 0
         if saved is None or is_first or not are_related(layout, own, saved.weights):
@@ -133,12 +137,11 @@ class LoopStart:
         start = self._own_start(own, saved, models, is_repeated=is_first)
         self._is_new_run = self._resume is False and not start.age
         if saved is not None and saved.age:
-            provenance = saved.provenance if saved.provenance.at else Provenance(0.0, saved.age)
-            where = _keep(models, replace(saved, provenance=provenance))
+            where = _keep(models, saved)
             log.warning(
                 "training goes on from the weights in your model, not from this node's checkpoint "
                 "(age %d%s)%s",
-                saved.age,
+                steps_of(saved.age),
                 where and f", {where}",
                 "; resume=True takes that" if self._resume is None else "",
             )
@@ -149,23 +152,46 @@ class LoopStart:
             )
         elif self._is_new_run:
             self._watched_norm = math.sqrt(squared(own))
-            self._harmless_age = min(saved.age // 2, _HEAD_START) if saved else _HEAD_START
+            self._harmless_age = (
+                min(steps_of(saved.age) // 2, _HEAD_START) if saved else _HEAD_START
+            )
         return start if saved is not None or start.age else None
+
+    def _why_not_loaded(
+        self, own: Vector, first: list[float], saved: Checkpoint, models: KeptModels
+    ) -> str:
+        """Return a warning if the model's weights are not to replace the checkpoint."""
+        ours, theirs = (np.linalg.norm(_sample(x) - first) for x in (own, saved.weights))
+        is_related = are_related(self._learner.layout, own, saved.weights)
+        checkpoint = f"this node's checkpoint, age {steps_of(saved.age)}"
+        # under privacy, nothing is known of how loaded weights were trained
+        if ours <= _WARM_UP * theirs or not is_related or self._learner.budget is not None:
+            return (
+                f"the model continues from {checkpoint}; if you have loaded weights to train from, "
+                "give resume=False"
+            )
+        if _is_in_unfinished_run(saved.provenance, models) and not self._next_run:
+            return (
+                f"run {saved.provenance.run} has not ended, so it goes on from {checkpoint}, and "
+                "not from the weights in your model, which may lack its last epochs; "
+                "resume=False trains those through the whole schedule"
+            )
+        note = saved.learner.get(_GENERATION)
+        if generation_of(saved.age) > (0 if note is None else unpack_json(note)):
+            return (
+                "a restored model has come since the last start, so this one goes on from "
+                f"{checkpoint}; resume=False takes the weights in your model, which may be older"
+            )
+        return ""
 
     def choose_for_lockstep(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
         """As `choose`; but a lockstep counts its steps from 0, so it resumes only if asked to."""
+        self._follow_restore(saved)
         if saved is not None and self._resume:
             self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
             return saved
         provenance = Provenance(models.now(), self._age, clock_at=models.today())
         own = self._learner.initial()
-        if saved is not None:  # who belongs to the swarm does not depend on the weights
-            known = saved.provenance.node_state
-            provenance = provenance.with_node_state(
-                retirements=known.retirements,
-                denials=known.denials,
-                members=known.members if provenance.age else (),
-            )
         start = Checkpoint(own, None, None, self._age, 0, 0, provenance=provenance)
         if not self._age:  # else a trainer resumes, and does not tell where its steps began
             is_continued = saved is not None and np.allclose(_sample(own), _sample(saved.weights))
@@ -177,9 +203,8 @@ class LoopStart:
         sealed = models.listing().sealed
         is_kept = sealed is not None and sealed.provenance.age == saved.age
         if saved.age and not is_kept:
-            at = saved.provenance.at
-            _keep(models, saved if at else replace(saved, provenance=Provenance(0.0, saved.age)))
-        return replace(start, own_steps=saved.own_steps, cycles=saved.cycles, peers=saved.peers)
+            _keep(models, saved)
+        return in_place_of(saved, start)
 
     def on_run(self, number: int, *, is_resumed: bool) -> None:
         """Note what a run by epochs begins from, and warn if the program may not mean that."""
@@ -213,10 +238,11 @@ class LoopStart:
         last = next((model for model in models.listing().models if model.reason != BEST), None)
         is_related = saved is not None and are_related(self._learner.layout, own, saved.weights)
         if last is not None and (self._age or (is_related and not is_repeated)):
+            generation = 0 if generation_of(self._age) else generation_of(last.provenance.age)
             had_parted = last.reason == SHARED or last.provenance.steps_apart > 0
             provenance = replace(
                 provenance,
-                age=max(self._age, last.provenance.age),
+                age=max(last.provenance.age, self._age | age_of(generation, 0)),
                 contributors=last.provenance.contributors,
                 steps_apart=max(last.provenance.steps_apart, 1) if had_parted else 0,
                 origin=last.provenance.origin,
@@ -234,9 +260,7 @@ class LoopStart:
         start = Checkpoint(own, None, None, provenance.age, 0, 0, provenance=provenance)
         if start.age:
             start = replace(start, rates=self._rates_so_far(saved))
-        if saved is None:
-            return start
-        return replace(start, own_steps=saved.own_steps, cycles=saved.cycles, peers=saved.peers)
+        return start if saved is None else in_place_of(saved, start)
 
     def _rates_so_far(self, saved: Checkpoint | None) -> tuple[float, float] | None:
         """The rate and the peak of a schedule that the program has resumed by itself."""
@@ -250,14 +274,14 @@ class LoopStart:
 
     def check(self, node: Node) -> None:
         """Warn once if the first contact has replaced or spoilt weights that may be trained."""
-        state = node.state
+        state, steps = node.state, steps_of(node.state.age)
         distance = node.recorder.counters.distance
         if self._watched_norm is None or not (state.lineage or distance):
             return
         is_replaced = state.lineage > 0 and not node.recorder.counters.faults["training"]
         is_spoilt = is_replaced or distance > UNRELATED * self._watched_norm
         self._watched_norm = None
-        if not is_spoilt or state.age < self._harmless_age:
+        if not is_spoilt or steps < self._harmless_age:
             return
         self._learner.began_from = ""  # the peer's may be of this run, or of an earlier one
         self._note_origin("")
@@ -265,7 +289,7 @@ class LoopStart:
         names = sorted(printable(node.peers.peer(peer).name) for peer in node.peers.trainers())
         company = f", trained by {list_text(names)}" if names else ""
         text = (
-            f"the weights that this program joined with were {what} of a peer (age {state.age}"
+            f"the weights that this program joined with were {what} of a peer (age {steps}"
             f"{company})"
         )
         if self._is_new_run:
@@ -275,7 +299,7 @@ class LoopStart:
         if not self._harmless_age:
             text += (
                 f". If you had loaded them{self._where and f' (they are {self._where})'}, start "
-                f"the swarm from them with resume=False, age={_LEAD * max(state.age, 100)}, for "
+                f"the swarm from them with resume=False, age={leading_steps(steps)}, for "
                 "one start"
             )
         log.warning("%s", text)
@@ -310,11 +334,13 @@ def _retire_best(models: KeptModels) -> None:
 
 def _keep(models: KeptModels, model: Checkpoint) -> str:
     """Keep a model and say where; empty if that has failed."""
+    if not model.provenance.at:  # release 0.1 did not store it
+        model = replace(model, provenance=Provenance(0.0, model.age))
     name = model_id(model.provenance)
     try:
         models.keep(model, HISTORY)
     except OSError as error:
-        log.warning("the model of age %d is not kept: %s", model.age, error)
+        log.warning("the model of age %d is not kept: %s", steps_of(model.age), error)
     return f"kept as model {name}" if models.listing().find(name) else ""
 
 

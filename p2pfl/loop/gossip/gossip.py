@@ -7,6 +7,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
@@ -252,7 +253,7 @@ class GossipLoop(Loop):
                 "%s last trained together over a day ago, so the result is now what this program "
                 "has learnt since; `p2pfl export --model shared` gives their model, age %d",
                 one_line(contributors_text(given_up)),
-                given_up.age,
+                steps_of(given_up.age),
             )
 
     def _tell_of(self, kept: Checkpoint) -> None:
@@ -272,7 +273,7 @@ class GossipLoop(Loop):
                 "steps (%.0f%%). With %s all members end together, and result='mean' takes the "
                 "newest model all the same",
                 one_line(contributors_text(kept.provenance)),
-                kept.age,
+                steps_of(kept.age),
                 left_out,
                 steps,
                 100 * left_out / max(steps, 1),

@@ -126,7 +126,7 @@ class Download:
             if not following:
                 if self._is_wanted(model.age):
                     state.take_over(weights, model.age)
-                    log.info("pulled the model of %s, age %d", peer[:8], model.age)
+                    log.info("pulled the model of %s, age %d", peer[:8], steps_of(model.age))
                 self.drop()
                 return
             is_fast = seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
