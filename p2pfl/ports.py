@@ -861,6 +861,10 @@ class ModelStore(Protocol):
         """
         ...
 
+    def find(self, choice: str) -> tuple[StoredModel, Listed | None]:
+        """Load a model of any layout, and give its entry in the listing; raises as `load`."""
+        ...
+
     def listing(self) -> Listing:
         """List the models that have the node's layout."""
         ...

@@ -274,6 +274,9 @@ def _open_state_directory(
     state = lasting.next_start(path, config.swarm, learner.layout if is_fixed else None)
     if lasting.protected is None:
         lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
+        # whoever has asked an earlier process has stopped waiting, unlike after a new spec
+        for file, _ in _QUESTIONS.values():
+            (path / file).unlink(missing_ok=True)
     if ready.budget is not None:
         ready.budget.state_directory = path
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)
@@ -380,18 +383,9 @@ def _disk_services(
         request = path / state_files.FINISH_REQUEST
         request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
         services["finish"] = partial(_serve_finish, node, request)
-    question = path / state_files.RETIRE_REQUEST
-    question.unlink(missing_ok=True)  # whoever made it has stopped waiting
-    retire = partial(_retire, node, is_study=bool(invitation.study))
-    services["retire"] = partial(state_files.serve_questions, question, retire)
-    question = path / state_files.DENY_REQUEST
-    question.unlink(missing_ok=True)
-    deny = partial(_deny, node, is_study=bool(invitation.study))
-    services["deny"] = partial(state_files.serve_questions, question, deny)
-    question = path / state_files.RESTORE_REQUEST
-    question.unlink(missing_ok=True)
-    restore = partial(_restore, node, is_study=bool(invitation.study))
-    services["restore"] = partial(state_files.serve_questions, question, restore)
+    for name, (file, answer) in _QUESTIONS.items():
+        decide = partial(answer, node, is_study=bool(invitation.study))
+        services[name] = partial(state_files.serve_questions, path / file, decide)
     if node.throttle.plan is not None:
         services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
     return services
@@ -421,6 +415,13 @@ async def _deny(node: Node, question: str, *, is_study: bool) -> Mapping[str, ob
     verb, _, word = question.partition(" ")
     decide = retiring.deny if verb == "deny" else retiring.allow
     return await decide(node, word, is_study=is_study)
+
+
+_QUESTIONS = {
+    "retire": (state_files.RETIRE_REQUEST, _retire),
+    "deny": (state_files.DENY_REQUEST, _deny),
+    "restore": (state_files.RESTORE_REQUEST, _restore),
+}
 
 
 def _open_transport(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,8 @@ from p2pfl.results.live_restore import LiveRestore
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
 
+_POLL_S = 0.25
+
 
 async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
     """Continue the swarm from a model of this name or id, or begin anew from the `INITIAL` one.
@@ -26,8 +29,11 @@ async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
     _check_mode(node, is_anew=choice.lower() == INITIAL, is_study=is_study)
     assert node.restoring is not None
     check_right(node, "restore")
+    # a spec without a denied site comes first; the node that has it gets this request again
+    while node.expects_new_model and node.expects_new_model():  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_S)
     await node.prepare_export()  # so that every name means what `p2pfl models` shows for it
-    live = LiveRestore(node, node.restoring)
+    live = LiveRestore(node, node.restoring, node.convert)
     chosen, replaced = await live.restore(choice)
     await node.prepare_export()
     return {

@@ -12,11 +12,13 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 from p2pfl.core.parameters import Layout
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.results.listing import surplus
+from p2pfl.core.results.node_state import Denial
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, UNKNOWN, Provenance
 from p2pfl.errors import ConfigError
 from p2pfl.node.node import Node
@@ -69,6 +71,12 @@ class NodeView:
         return self._node.documents.announcements
 
     @property
+    def denials(self) -> Mapping[str, Denial]:
+        """What operators have denied or allowed again, by id."""
+        keeper = self._node.keeper
+        return keeper.shared.record.denials if keeper else {}
+
+    @property
     def is_vacating(self) -> bool:
         """Whether it is a host whose run has ended, and a site of another run calls."""
         run = self._node.current_run
@@ -89,6 +97,10 @@ class NodeView:
     def has_met(self, peer: str) -> bool:
         """Whether a peer is a member that it knows first-hand."""
         return self._node.peers.has_met(peer)
+
+    def expect_new_model(self, is_expected: Callable[[], bool]) -> None:
+        """Give what says whether an operator's decision may yet have the node replaced."""
+        self._node.expects_new_model = is_expected
 
     def expect_other_layouts(self, are_expected: bool) -> None:
         """Say whether the swarm is agreeing on a model, so that another one is no mistake."""
@@ -160,6 +172,7 @@ async def _run_until_change(
     opened: Opened, follower: Follower, executor: Executor
 ) -> str | Learner:
     """Await the reason why a node stopped, or stop it for the follower's next learner."""
+    opened.node.convert = partial(follower.convert, learner=opened.node.learner)
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(opened.run(), name="node")
         view = NodeView(opened.node, executor)

@@ -68,6 +68,7 @@ from p2pfl.ports import (
     Scratch,
     Signer,
     Store,
+    StoredModel,
     Transport,
     in_memory,
     with_defaults,
@@ -120,6 +121,7 @@ class Node:
             None in a lockstep, and if the node does not seal.
         has_sealer: is set once there is one; a loop's node gets it with its plan.
         lockstep: the node's side of a lockstep's rounds; None in gossip.
+        convert, expects_new_model: are set if a follower changes its model; see `model_change.py`.
 
     Args:
         node_id: the node's identity, in hex digits; names are only labels.
@@ -164,6 +166,8 @@ class Node:
     sealer: features.Sealer | None = None
     lockstep: features.Member | None = None
     puller: Puller
+    convert: Callable[[StoredModel], Checkpoint | None] | None = None
+    expects_new_model: Callable[[], bool] | None = None
 
     def __init__(
         self,

@@ -7,6 +7,7 @@ no message: they take the model over by its generation, as after a restore at a 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -16,7 +17,7 @@ from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.core.results.restoring import INITIAL, private_choice, restored_age
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.node.work import frozen_copy
-from p2pfl.ports import MODEL, Checkpoint, State
+from p2pfl.ports import MODEL, Checkpoint, State, StoredModel
 from p2pfl.results.restoring import Restoring
 
 if TYPE_CHECKING:
@@ -33,9 +34,19 @@ class Restored(NamedTuple):
 
 
 class LiveRestore:
-    """One restore, from the choice of its model until the members have followed."""
+    """One restore, from the choice of its model until the members have followed.
 
-    def __init__(self, node: Components, restoring: Restoring) -> None:
+    Args:
+        convert: carries a model of another layout over, if it can.
+    """
+
+    def __init__(
+        self,
+        node: Components,
+        restoring: Restoring,
+        convert: Callable[[StoredModel], Checkpoint | None] | None,
+    ) -> None:
+        self._convert = convert
         self._node = node
         self._state = node.state
         self._restoring = restoring
@@ -121,15 +132,16 @@ class LiveRestore:
 
     async def _stored(self, choice: str) -> Checkpoint:
         try:
-            listing = await self._restoring.executor(self._store.listing)
-            model = await self._restoring.executor(self._store.load, choice)
+            found, listed = await self._restoring.executor(self._store.find, choice)
         except (OSError, StateError) as error:
             raise ConfigError(f"model '{choice}' cannot be read: {error}") from None
-        listed = listing.find(choice)
-        if listed is None or model.weights.size != self._state.x.size:
+        model = found.saved if found.about["layout"] == self._node.layout.digest else None
+        if model is None and self._convert is not None:  # as from before a denial changed the spec
+            model = await self._restoring.serial(self._convert, found)
+        if listed is None or model is None or model.age != found.saved.age:
             raise ConfigError(
-                f"model '{choice}' has other shapes than this node now trains; stop the node, "
-                "which can then convert a table's model, and repeat the command"
+                f"model '{choice}' has other shapes than this node now trains; it can be exported, "
+                "but not restored"
             )
         score = model.provenance.score
         if listed.reason == BEST and score is not None and score.is_private:

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import replace
 
-from p2pfl.core.results.listing import Listing, model_id, surplus
+from p2pfl.core.results.listing import Listed, Listing, model_id, surplus
 from p2pfl.core.results.provenance import (
     LATEST,
     MEAN,
@@ -18,7 +18,7 @@ from p2pfl.core.results.provenance import (
     supersedes,
 )
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles
+from p2pfl.ports import OPTIMIZER, Checkpoint, ModelFiles, StoredModel
 from p2pfl.support.units import size_text
 from p2pfl.support.wall_clock import elapsed_s, is_set
 
@@ -100,6 +100,10 @@ class KeptModels:
     def load(self, choice: str) -> Checkpoint:
         """Load a model; see `ModelFiles.load`."""
         return self._files.load(choice).saved
+
+    def find(self, choice: str) -> tuple[StoredModel, Listed | None]:
+        """See `ModelStore`."""
+        return self._files.load(choice), self._files.listing().find(choice)
 
     def keep(self, model: Checkpoint, reason: str) -> None:
         """Write a model, and delete those for which there is no room any more.

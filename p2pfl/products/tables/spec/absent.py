@@ -20,11 +20,14 @@ from p2pfl.products.tables.spec.spec import (
 from p2pfl.products.tables.spec.summary import Summary
 
 
-def fit_beside_absent(sites: Collection[Summary], earlier: Sequence[Spec]) -> Spec:
+def fit_beside_absent(
+    sites: Collection[Summary], earlier: Sequence[Spec], *, rescales: bool = False
+) -> Spec:
     """The spec for these sites, with all classes, columns and levels of the earlier specs.
 
     Args:
         earlier: at least one, the best first.
+        rescales: their means and quantiles are not to be kept, since a denied site is in them.
 
     Raises:
         TaskError: as `fit_spec`, or all that is too much for one spec.
@@ -33,7 +36,7 @@ def fit_beside_absent(sites: Collection[Summary], earlier: Sequence[Spec]) -> Sp
     columns = fitted.features
     for key, old in _columns(earlier).items():
         new = columns.get(key)
-        columns[key] = _optional(old) if new is None else _column(old, new, sites)
+        columns[key] = _optional(old) if new is None else _column(old, new, sites, rescales)
     ordered = tuple(columns[key] for key in sorted(columns))
     try:
         return Spec(
@@ -68,13 +71,15 @@ def _columns(earlier: Sequence[Spec]) -> dict[str, ColumnSpec]:
     return columns
 
 
-def _column(old: ColumnSpec, new: ColumnSpec, sites: Collection[Summary]) -> ColumnSpec:
+def _column(
+    old: ColumnSpec, new: ColumnSpec, sites: Collection[Summary], rescales: bool
+) -> ColumnSpec:
     """The earlier encoding stays, unless a site at hand gains from the new one."""
     if not old.is_like(new):
         return new
     found = (site.features.get(name_key(new.name)) for site in sites)
     summaries = [one for one in found if one is not None and new.is_like(one) and one.rows]
-    is_better = any(new.serves_better(old, one) for one in summaries)
+    is_better = rescales or any(new.serves_better(old, one) for one in summaries)
     column = new.keeping(old) if is_better or new.bucket_count > old.bucket_count else old
     return _optional(column) if old.optional or new.optional else column
 

@@ -7,13 +7,13 @@ summaries fit the same spec, so they need not take turns.
 
 This ends, because a site that lacks some of a spec's summaries only ever adds to that spec: a site,
 a class, an optional column, a wider range of the label, or a quarter more rows. So an
-absence loses nothing, however long it lasts.
+absence loses nothing, however long it lasts. Only a denial (`denials.py`) takes a site out, once.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Set
 from typing import Annotated, Literal, TypeAlias
 
 from pydantic import Field
@@ -24,6 +24,7 @@ from p2pfl.products.tables.kinds.category import number_of
 from p2pfl.products.tables.kinds.number import NumberSummary
 from p2pfl.products.tables.kinds.protocol import ColumnSpec, ColumnSummary
 from p2pfl.products.tables.spec.absent import fit_beside_absent
+from p2pfl.products.tables.spec.denials import Told
 from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.spec.spec import VERSION, ClassLabel, NumberLabel, Spec
 from p2pfl.products.tables.spec.summary import LabelSummary, Summary
@@ -51,6 +52,8 @@ class Offer(Record):
         names_all: `sites` is complete; release 0.3 could forget some.
         reads: the newest version of a spec that the site reads.
         older: ids of nodes that the site knows to read only version 1.
+        without: ids of denied sites that the spec leaves out, though `sites` may list them.
+        denials: those that the site knows; None from a release up to 0.16, which leaves none out.
     """
 
     version: Literal[1] = 1
@@ -61,6 +64,13 @@ class Offer(Record):
     names_all: bool = False
     reads: Count = 1
     older: Annotated[tuple[_NodeId, ...], Field(max_length=OLDER_MAX)] = ()
+    without: Annotated[tuple[_NodeId, ...], Field(max_length=_SITES_MAX)] = ()
+    denials: Annotated[Told, Field(max_length=_SITES_MAX)] | None = None
+
+    def has_any_of(self, sites: Set[str]) -> bool:
+        """Whether the statistics of one of these sites may be in the spec."""
+        listed = sites if UNKNOWN_SITE in self.sites else self.sites
+        return any(site in sites and site not in self.without for site in listed)
 
     def with_sites(self, more: Iterable[str]) -> Offer:
         """The same with further ids."""
@@ -73,7 +83,11 @@ def best_offer(offers: Iterable[Offer]) -> Offer | None:
 
 
 def decide(
-    me: str, summaries: Mapping[str, Summary], offers: Collection[Offer], version: int = VERSION
+    me: str,
+    summaries: Mapping[str, Summary],
+    offers: Collection[Offer],
+    version: int = VERSION,
+    denied: Set[str] = frozenset(),
 ) -> Offer:
     """What a site that is not pinned should use and offer.
 
@@ -82,6 +96,7 @@ def decide(
         summaries: by id, its own included.
         offers: its own included.
         version: the newest that all nodes read; only a pinned spec may be newer.
+        denied: the sites to leave out; their summaries and offers are not among these.
 
     Raises:
         TaskError: a new spec is needed and cannot be made.
@@ -100,23 +115,27 @@ def decide(
     generation = min(best.generation + 1, 2**40)
     if (readable := _readable(best.spec, version)) != best.spec:
         return best.model_copy(update={"spec": readable, "generation": generation})
-    of_absent = [offer for offer in fitting if not sites.keys() >= set(offer.sites)]
-    absent = {site for offer in of_absent for site in offer.sites} - sites.keys()
+    of_absent = [offer for offer in fitting if set(offer.sites) - sites.keys() - denied]
+    absent = {site for offer in of_absent for site in offer.sites} - sites.keys() - denied
     label = best.spec.label
     if absent:
-        fitted = fit_beside_absent(sites.values(), [offer.spec for offer in of_absent])
+        earlier = [offer.spec for offer in of_absent]
+        rescales = any(offer.has_any_of(denied) for offer in of_absent)
+        fitted = fit_beside_absent(sites.values(), earlier, rescales=rescales)
     else:
         is_label_kept = isinstance(label, ClassLabel) and bool(label.negative)
         fitted = fit_spec(sites.values(), label if is_label_kept else None)
     fitted = _readable(fitted, version)
-    may_change = not absent or not {*sites, *absent} <= set(best.sites)
+    may_change = not absent or not {*sites, *absent} <= set(best.sites) - set(best.without)
     is_outdated = _has_grown(best.spec, fitted) or (
         may_change and _differs(best.spec, fitted, sites.values())
     )
-    if not is_outdated:
+    if not (is_outdated or best.has_any_of(denied)):
         return best.with_sites(absent)
-    listed = _listed_sites({*sites, *absent})
-    return Offer(spec=fitted, generation=generation, sites=listed, names_all=True)
+    # a relay takes no spec that overlooks a site, so the denied ones stay listed
+    listed = _listed_sites({*sites, *absent, *(site for site in best.sites if site in denied)})
+    without = _listed_sites(denied)
+    return Offer(spec=fitted, generation=generation, sites=listed, names_all=True, without=without)
 
 
 def conflict(own: Summary, other: Summary, known: Iterable[Summary] = ()) -> str:
@@ -178,9 +197,9 @@ def _readable(spec: Spec, version: int) -> Spec:
     return spec if spec.version <= version else spec.as_version_1()
 
 
-def _rank(offer: Offer) -> tuple[bool, int, int, str, tuple[str, ...]]:
-    spec = offer.spec
-    return offer.is_pinned, offer.generation, spec.rows, spec.model_dump_json(), offer.sites
+def _rank(offer: Offer) -> tuple[bool, int, int, str, tuple[str, ...], tuple[str, ...]]:
+    spec, text = offer.spec, offer.spec.model_dump_json()
+    return offer.is_pinned, offer.generation, spec.rows, text, offer.without, offer.sites
 
 
 def _other_label(name: str, own: Summary) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
 from p2pfl.core.replication.documents import Document
@@ -12,6 +12,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.products.tables.spec.agreement import UNKNOWN_SITE, Offer, conflict, decide, misfit
+from p2pfl.products.tables.spec.denials import Told, denied_sites, told_of
 from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.spec.outline import keeps_to, outlined_spec
 from p2pfl.products.tables.spec.published import OFFER, SUMMARY, reader_of
@@ -90,6 +91,7 @@ class SpecFollower:
         self._older = OlderNodes()
         self._earlier_ids: EarlierIds | None = None
         self._warned: set[str] = set()
+        self._denials: Told = ()
 
     async def next_learner(self, node: NodeView) -> Learner:
         """Watch the node's documents until they call for another spec."""
@@ -100,9 +102,11 @@ class SpecFollower:
         self._publish_offer(node, self._first_offer(node))
         self._published = None
         decided: list[bytes] = []
+        heeded: Told = ()
+        node.expect_new_model(lambda: self._denials_at(node) != heeded)
         while True:
             documents = await self._settled(node, decided)
-            decided = _contents(documents)
+            decided, self._denials = _contents(documents), self._denials_at(node)
             learner = None
             try:
                 offer = await node.executor(self._decide, node.id, documents, node.age)
@@ -111,15 +115,20 @@ class SpecFollower:
                 self._publish_offer(node, offer)
             except ConfigError as error:
                 self._warn(f"this site keeps its spec, and cannot take the swarm's: {error}")
-                continue
+                learner = None
             if learner is not None:
                 self.spec = offer.spec
                 self._is_resumed = True
                 return learner
+            heeded = self._denials
 
     def convert(self, found: StoredModel, learner: Learner) -> Checkpoint | None:
         """See `node.model_change.Follower`."""
         return self._participant.convert(found, learner)
+
+    def _denials_at(self, node: NodeView) -> Told:
+        """A study keeps the sites that all have approved."""
+        return () if self._is_pinned or self._outline is not None else told_of(node.denials)
 
     def _first_offer(self, node: NodeView) -> Offer:
         if self._is_pinned:
@@ -137,6 +146,8 @@ class SpecFollower:
             self._publish_summary(node)
             if self._older.watch(node) or _contents(node.documents_of_run()) != decided:
                 break
+            if self._denials_at(node) != self._denials:
+                break
             await asyncio.sleep(_POLL_S)
         began = changed_at = node.clock()
         summaries = store.named(SUMMARY)
@@ -152,7 +163,8 @@ class SpecFollower:
     def _publish_offer(self, node: NodeView, offer: Offer) -> None:
         if node.is_copied:  # the other device's summary is hidden behind this one
             offer = offer.with_sites({UNKNOWN_SITE})
-        own = offer.model_copy(update={"reads": VERSION, "older": self._older.names()})
+        told = {"reads": VERSION, "older": self._older.names(), "denials": self._denials_at(node)}
+        own = offer.model_copy(update=told)
         node.documents.publish(OFFER, own.pack(), node.clock())
 
     def _publish_summary(self, node: NodeView) -> None:
@@ -185,6 +197,9 @@ class SpecFollower:
                 name = summaries.pop(node).site[:64]
                 self._warn(f"site '{name}' ({node[:8]}) has not the study's columns and classes")
             offers = {at: one for at, one in offers.items() if keeps_to(outline, one.spec)}
+        denied = self._denied(me, summaries, offers)
+        summaries = {at: one for at, one in summaries.items() if at not in denied}
+        offers = {at: one for at, one in offers.items() if at not in denied}
         fellows = []
         for node, site in summaries.items():
             if why := conflict(own, site, summaries.values()):
@@ -210,10 +225,24 @@ class SpecFollower:
             offers = self._with_same_layers(
                 {at: one for at, one in offers.items() if not misfit(own, one.spec)}
             )
-        offer = decide(me, summaries, offers.values(), version)
+        offer = decide(me, summaries, offers.values(), version, denied)
         if outline is None:
             return offer
         return offer.model_copy(update={"spec": outlined_spec(outline, offer.spec)})
+
+    def _denied(self, me: str, sites: Collection[str], offers: Mapping[str, Offer]) -> set[str]:
+        """The sites to leave out; none beside an older site, which would put them back in."""
+        if self._outline is not None:
+            return set()
+        denied = denied_sites([self._denials, *(one.denials or () for one in offers.values())])
+        denied.discard(me)
+        older = [at for at in sites if at in offers.keys() - denied and offers[at].denials is None]
+        if older and me in offers and offers[me].has_any_of(denied):
+            self._warn(
+                f"node {older[0][:8]} runs p2pfl 0.16 or earlier, so the spec keeps the statistics "
+                "of a denied site, which can ruin the model; upgrade that node"
+            )
+        return set() if older else denied
 
     def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:
         """The offers to which a trained model can be carried over."""
