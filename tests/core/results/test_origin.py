@@ -29,6 +29,11 @@ def test_averaging_with_a_restored_stranger_does_not_put_a_member_ahead_of_its_p
     assert relation(SWARM, SWARM.merged(STRANGER.restored(C, 100))) is Relation.SAME
 
 
+def test_an_average_keeps_the_later_new_beginning_whichever_side_knows_it():
+    anew = SWARM.restored(A, 100, is_anew=True)
+    assert SWARM.merged(anew).anew_version == anew.merged(SWARM).anew_version == anew.version > 0
+
+
 def test_a_restore_beats_one_that_it_knows_of_whatever_the_clocks():
     first = SWARM.restored(A, 2e9)
     assert relation(first, first.restored(B, 0)) is Relation.LATER

@@ -2,6 +2,8 @@
 
 from itertools import permutations
 
+import pytest
+
 from p2pfl.core.results.node_state import Denial, Retirement
 from p2pfl.results.rules.decisions import KEPT_MAX, merge, next_version
 
@@ -19,6 +21,14 @@ def test_the_highest_version_wins_in_any_order_and_at_a_tie_the_end_of_a_decisio
             for one in order:
                 merge(table, one)
             assert table == {"a": winner}
+
+
+@pytest.mark.parametrize("today", [1000.5, 5], ids=["in the same second", "by a clock behind"])
+def test_a_denial_overrules_the_allowance_that_its_node_knows_of(today):
+    table = {"a": Denial("a", "a", 1000, "b", is_lifted=True)}
+    again = Denial("a", "a", next_version(table, "a", today), "b")
+    merge(table, again)
+    assert table == {"a": again}
 
 
 def test_a_full_table_drops_what_has_ended_first_and_takes_an_entry_by_a_clock_that_is_behind():
