@@ -39,6 +39,7 @@ from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
+from p2pfl.lan.storage.listening import save_listening
 from p2pfl.lan.storage.privacy_mark import guarantee_of
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
@@ -285,6 +286,7 @@ def _open_state_directory(
     former = set_aside(path) if is_replaced else None
     with suppress(OSError), atomic_write(path / _PORT_FILE, private=True) as file:
         file.write(f"{transport.port}\n".encode())
+    save_listening(path, transport.listening)
     seeds = advertising.seed_addresses(transport.listening, config, config.peers)
     invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds)
     invitation = replace(invitation, study=ready.study)

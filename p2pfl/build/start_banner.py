@@ -13,6 +13,7 @@ from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.discovery import advertising
+from p2pfl.lan.storage.listening import saved_listening
 from p2pfl.support import shell
 
 
@@ -58,8 +59,9 @@ def _title(started: RunningNode, ready: Prepared) -> str:
 
 def _addresses(started: RunningNode, ready: Prepared, *, verbose: bool) -> tuple[str, str]:
     """How to reach the node's page and its status."""
-    host, _, port = started.address.rpartition(":")
-    here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else started.address  # noqa: S104
+    listening = saved_listening(state_path(ready.config)) or started.address
+    host, _, port = listening.rpartition(":")
+    here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else listening  # noqa: S104
     if ready.access.tag is None:
         addresses = advertising.own_addresses(started.address, ready.config)
         shown = addresses if verbose else addresses[:1]

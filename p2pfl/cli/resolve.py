@@ -267,11 +267,11 @@ def _address_in(state_dir: Path) -> str:
     Raises:
         StateError: it was never started, has stopped, or its journal cannot be read.
     """
-    from p2pfl.lan.storage.journal import last_address
+    from p2pfl.lan.storage.listening import local_address
 
     if os.path.isfile(state_dir / LOCK) and not is_running(state_dir):
         raise _stopped(state_dir)
-    address = last_address(state_dir / JOURNAL)
+    address = local_address(state_dir)
     if address is None:
         raise StateError(
             f"{state_dir} is not the state directory of a node that was started; `p2pfl node` "

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import shutil
+import socket
 from pathlib import Path
 
 import pytest
@@ -181,6 +182,18 @@ async def test_every_command_takes_the_name_of_a_node(home, key):
     assert "no statistics of a table" in await run(refusal, "stats", "anna")
     assert "has no model 'abc'" in await run(refusal, "restore", "anna", "abc")
     assert "is not running" in await run(refusal, "page", "kitchen/anna")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+async def test_a_node_with_a_forwarded_port_is_asked_where_it_listens(home, host):
+    with socket.socket() as outside:  # it is forwarded only for callers from elsewhere
+        outside.bind(("127.0.0.1", 0))
+        here = {"state_dir": "hub", "bind": "127.0.0.1", "mdns": False}
+        public = f"{host}:{outside.getsockname()[1]}"
+        async with start_node("kitchen", task="digits-numpy", advertise=public, **here) as node:
+            for command in "status", "watch":
+                assert (await asyncio.to_thread(json_output, command, "./hub"))["node"] == node.id
 
 
 def started(path, name="anna", swarm="kitchen", at=0):

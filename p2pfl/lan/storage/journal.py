@@ -39,7 +39,6 @@ from pydantic import BaseModel, Json, ValidationError, create_model
 
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan import addresses
 from p2pfl.support.system import make_file
 from p2pfl.support.text import first_figures
 
@@ -390,13 +389,10 @@ def _row_model(kind: type) -> type[BaseModel]:
 
 
 def last_address(journal: Path) -> str | None:
-    """Where this device reaches the node since its last start; None if it was never started.
+    """The address that the node gave to others at its last start; None if it was never started.
 
     Raises:
         as `read`.
     """
     started = read(journal, "started") if journal.is_file() else []
-    if not started:
-        return None
-    host, port = addresses.parse(started[-1]["address"])
-    return addresses.join("127.0.0.1" if host in ("::", "0.0.0.0") else host, port)  # noqa: S104
+    return str(started[-1]["address"]) if started else None

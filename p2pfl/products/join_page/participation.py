@@ -19,8 +19,8 @@ from p2pfl.dashboard.proxy import Proxy
 from p2pfl.dashboard.view import progress_of
 from p2pfl.errors import P2pflError, StateError, SumError
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.storage.identity import JOURNAL, is_in_use
-from p2pfl.lan.storage.journal import last_address
+from p2pfl.lan.storage.identity import is_in_use
+from p2pfl.lan.storage.listening import local_address
 from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.products.join_page import progress, results
 from p2pfl.products.join_page.choices import Choices, merged
@@ -238,8 +238,7 @@ class Participation:
             return
         if not self._status:
             with suppress(P2pflError):
-                journal = self.kept.state_dir / JOURNAL
-                address = await asyncio.to_thread(last_address, journal)
+                address = await asyncio.to_thread(local_address, self.kept.state_dir)
                 self._address = address or ""
         if self._address:
             (reply,) = await request_statuses([self._address], self._credentials)
