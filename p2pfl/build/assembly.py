@@ -419,10 +419,20 @@ async def _deny(node: Node, question: str, *, is_study: bool) -> Mapping[str, ob
     return await decide(node, word, is_study=is_study)
 
 
+async def _costs(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
+    from p2pfl.build import restoring, retiring
+
+    verb, _, word = question.partition(" ")
+    if verb in ("deny", "retire"):
+        return {"costs": retiring.foresee(node, verb, word, is_study=is_study)}
+    return {"costs": restoring.foresee(node, is_study=is_study)}
+
+
 _QUESTIONS = {
     "retire": (state_files.RETIRE_REQUEST, _retire),
     "deny": (state_files.DENY_REQUEST, _deny),
     "restore": (state_files.RESTORE_REQUEST, _restore),
+    "costs": (state_files.COST_REQUEST, _costs),
 }
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.build import costs
 from p2pfl.build.retiring import check_right, has_other_modes
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.restoring import INITIAL
-from p2pfl.core.update.schedule import LEVEL_MIN
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import provenance_text
 from p2pfl.results.live_restore import LiveRestore
@@ -39,9 +38,16 @@ async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
     return {
         "replaced": model_id(replaced),
         "provenances": [provenance_text.encode(one) for one in (chosen, replaced)],
-        "doubts": list(_doubts_of_beginning(node)) if choice.lower() == INITIAL else [],
+        "doubts": costs.of_beginning(node) if choice.lower() == INITIAL else [],
         **await live.wait_for_peers(),
     }
+
+
+def foresee(node: Node, *, is_study: bool) -> list[str]:
+    """Say what it would cost to begin anew, or raise `ConfigError` if this node may not."""
+    _check_mode(node, is_anew=True, is_study=is_study)
+    check_right(node, "restore")
+    return costs.of_beginning(node) if node.learner.has_data and not node.learner.is_loop else []
 
 
 def _check_mode(node: Node, *, is_anew: bool, is_study: bool) -> None:
@@ -71,15 +77,3 @@ def _check_mode(node: Node, *, is_anew: bool, is_study: bool) -> None:
             "this run has ended, so no site takes another model; start every site with --next-run, "
             "and repeat the command"
         )
-
-
-def _doubts_of_beginning(node: Node) -> Iterator[str]:
-    """Say what may keep the initial weights from being trained."""
-    rate, peak = node.state.rule.schedule.rates or (0.0, 0.0)
-    if rate < LEVEL_MIN * peak:
-        yield (
-            f"no schedule begins anew, and this node's learning rate is down to {rate / peak:.0%} "
-            "of its peak; to train at the full rate, give every node a new state directory"
-        )
-    if (budget := node.learner.budget) is not None:
-        yield f"the privacy budget does not begin anew: {budget.steps_left} steps are left"

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.build import costs
 from p2pfl.core.membership.naming import find_member
 from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.core.wire.capabilities import Capability
@@ -111,6 +112,16 @@ async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
         "spreads": spreads,
         **denying.spreading.reach(),
     }
+
+
+def foresee(node: Node, verb: str, word: str, *, is_study: bool) -> list[str]:
+    """Say what it would cost to `deny` or `retire` a member, or raise `ConfigError` as they do."""
+    keeper, _ = _in_gossip(node, verb, is_study=is_study)
+    names = MemberNames(node, keeper.shared)
+    member = names.find(word)
+    _check_other(node, verb, member)
+    check_right(node, verb, member)
+    return costs.of_losing(node, member, names.of(member))
 
 
 def _without(node: Node, absences: Absences, member: str, name: str) -> dict[str, Any]:

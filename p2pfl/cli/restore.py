@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2pfl.cli.costs import announce_costs
 from p2pfl.cli.models import describe_provenance, state_dir_argument
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
@@ -39,7 +40,8 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
 
     First stop or deny the member that has spoilt the model, or it does so again. All others take
     the model over, so one node is enough, and it may run. `initial` begins anew from the initial
-    weights, at a running node. Each node keeps the model that is replaced.
+    weights, at a running node. Each node keeps the model that is replaced. No privacy budget begins
+    anew, so a swarm that has spent its own cannot train the initial weights.
 
     With --fault-model byzantine no node trusts a single one: stop them all, and restore on each.
     """
@@ -51,10 +53,13 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
 
     model = INITIAL if model.lower() == INITIAL else model
     how = _at_running_node if is_running(state_dir) else _at_stopped_node
+    announces = model == INITIAL and how is _at_running_node and not as_json
+    costs = announce_costs(state_dir, INITIAL) if announces else []
     restored, replaced, answer = how(state_dir, model)
     undo = replaced and model_id(replaced)
     warnings = [] if model == INITIAL else doubts(restored, replaced, list_models(state_dir))
-    warnings += answer["doubts"]
+    if not costs:  # a node of p2pfl 0.16 tells them only now
+        warnings += answer["doubts"]
     if as_json:
         facts = {"model": model, "age": steps_of(restored.age), "replaced": undo}
         reach = {key: answer[key] for key in ("told", "pending", "indirect") if key in answer}

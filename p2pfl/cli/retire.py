@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from p2pfl.cli.completion import state_dirs
+from p2pfl.cli.costs import announce_costs
 from p2pfl.cli.options import combine, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError
@@ -48,7 +49,9 @@ def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.lan.storage.state_files import RETIRE_REQUEST
 
-    answer = _ask(at, RETIRE_REQUEST, member)
+    state_dir = _running_node(at)
+    costs = announce_costs(state_dir, f"retire {member}", as_json=as_json)
+    answer = _ask(state_dir / RETIRE_REQUEST, member) | {"warnings": costs}
     outcome = [f"{_named(answer)} is retired", *_losses(answer), *_reached(answer)]
     if_unable = (
         "so the wait goes on at {}, which may hold up seals; upgrade there, and at any relay on "
@@ -71,10 +74,14 @@ def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     MEMBER is its name or id, as `p2pfl status` shows them. All members learn of it, also those that
     return later. They refuse that device, and do not wait for it. A run with --members then ends.
     What the device has taught stays in the model; `p2pfl restore` goes back to an earlier one.
+
+    A private swarm stops training once it has fewer members than privacy.members.
     """
     from p2pfl.lan.storage.state_files import DENY_REQUEST
 
-    answer = _ask(at, DENY_REQUEST, f"deny {member}")
+    state_dir = _running_node(at)
+    costs = announce_costs(state_dir, f"deny {member}", as_json=as_json)
+    answer = _ask(state_dir / DENY_REQUEST, f"deny {member}") | {"warnings": costs}
     outcome = [
         f"{_named(answer)} is denied; to undo this: p2pfl allow {answer['node'][:8]}",
         "what it has taught stays in the model, unless you go back with `p2pfl restore`",
@@ -107,7 +114,7 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.lan.storage.state_files import DENY_REQUEST
 
-    answer = _ask(at, DENY_REQUEST, f"allow {member}")
+    answer = _ask(_running_node(at) / DENY_REQUEST, f"allow {member}")
     outcome = [f"{_named(answer)} is allowed, except by nodes that have it in their own --deny"]
     if not answer["was_denied"]:
         outcome.append("this node knew of no denial; an earlier one elsewhere is lifted too")
@@ -119,11 +126,11 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     _print(answer, outcome, doubts, as_json=as_json, quiet=quiet)
 
 
-def _ask(at: str | None, request: str, question: str) -> dict[str, Any]:
+def _ask(request: Path, question: str) -> dict[str, Any]:
     from p2pfl.lan.storage.state_files import answer_of
 
     fix = "upgrade and restart it, or give another with --at"
-    return answer_of(_running_node(at) / request, question, fix)
+    return answer_of(request, question, fix)
 
 
 def _print(

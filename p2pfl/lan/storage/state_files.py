@@ -36,6 +36,8 @@ RETIRE_REQUEST = "retire-request"
 DENY_REQUEST = "deny-request"
 """Its question is `deny` or `allow`, a space, and the member."""
 RESTORE_REQUEST = "restore-request"
+COST_REQUEST = "cost-request"
+"""Its question is `deny` or `retire`, a space and the member, or else `initial`."""
 _NOTE = "namesake-{}.json"
 FORMAT = 1
 _NAMESAKES_POLL_S = 5.0

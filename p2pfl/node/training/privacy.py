@@ -27,6 +27,11 @@ def study_hours(minutes: float | None) -> float:
     return min(PrivacyConfig().hours, math.inf if minutes is None else minutes / 120)
 
 
+def is_half_spent(shares: Collection[float | None]) -> bool:
+    """Return whether training ends, given every trainer's share left; None if it is not private."""
+    return 2 * sum(left == 0 for left in shares) >= len(shares)
+
+
 class Spending:
     """Schedules the private steps of one node.
 
@@ -58,8 +63,8 @@ class Spending:
             mixes: exchanges so far.
         """
         config, own = self.budget.config, self.budget.share_left
-        is_half_spent = 2 * sum(left == 0 for left in others) >= 1 + len(others)
-        self.is_over = not own or (is_half_spent and (members >= config.members or own < 1))
+        has_ended = is_half_spent([own, *others])
+        self.is_over = not own or (has_ended and (members >= config.members or own < 1))
         self.is_stepping = not self.is_over and members >= config.members
         if not own:
             self.activity = "spent: mixes, does not train"
