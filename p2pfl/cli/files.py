@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfl.cli.export_onnx import export_onnx
-from p2pfl.cli.models import choice_notes, describe_model, model_option, state_dir_argument
+from p2pfl.cli.models import (
+    choice_notes,
+    describe_model,
+    model_option,
+    state_dir_argument,
+    warn_if_untrained,
+)
 from p2pfl.cli.options import allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.compat.outputs import with_old_fields
@@ -202,6 +208,7 @@ def export(
     facts["contributors"] = dict(found.saved.provenance.contributors)
     if model or found.saved.provenance.contributors or found.saved.provenance.denied_trainers:
         text += f"\n{describe_model(found)}"
+    warn_if_untrained(state_dir, found)
     notes = choice_notes(state_dir, found, model)
     facts["notes"] = notes
     text += "".join(f"\nnote: {note}" for note in notes)

@@ -229,6 +229,22 @@ def describe_provenance(name: str, provenance: Provenance, *, has_score: bool = 
     return ", ".join(parts)
 
 
+def warn_if_untrained(state_dir: Path, found: CheckpointFile) -> None:
+    """Warn on standard error, whatever the options, since such a model looks like any other."""
+    from p2pfl.core.results.provenance import REPLACED
+    from p2pfl.core.results.restoring import is_untrained
+    from p2pfl.lan.storage.kept_models import list_models
+
+    if not is_untrained(found.saved.age):
+        return
+    text = "warning: this model is untrained, as the swarm has taken no step on it"
+    for model in list_models(state_dir).models:  # the newest first
+        if model.reason == REPLACED and not is_untrained(model.provenance.age):
+            text += f"; --model {model.id} takes the last trained one that was replaced"
+            break
+    echo(text, err=True)
+
+
 def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:
     """Say what the user should know about a chosen model and its alternatives."""
     from p2pfl.core.results.provenance import TOLERANCE, gain

@@ -11,7 +11,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.config_options import BACKBONE_OPTIONS, FORMAT_OPTIONS, config_options
-from p2pfl.cli.models import choice_notes, describe_model, model_option, saved_node_argument
+from p2pfl.cli.models import (
+    choice_notes,
+    describe_model,
+    model_option,
+    saved_node_argument,
+    warn_if_untrained,
+)
 from p2pfl.cli.options import FloatRange, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.cli.unattended import run_unattended
@@ -97,6 +103,8 @@ def serve(
     reading = read_options(config)
     models = ModelSource(source, model, embedders_for(source, config, quiet=True))
     chosen = models.model.saved.chosen
+    if chosen is not None:
+        warn_if_untrained(source, chosen)
     for note in choice_notes(source, chosen, model) if chosen and not quiet else ():
         echo(f"note: {note}", err=True)
     bytes_max = round(max_mb * 1e6)

@@ -18,7 +18,13 @@ from p2pfl.cli.config_options import (
     READING_OPTIONS,
     config_options,
 )
-from p2pfl.cli.models import choice_notes, describe_model, model_option, saved_node_argument
+from p2pfl.cli.models import (
+    choice_notes,
+    describe_model,
+    model_option,
+    saved_node_argument,
+    warn_if_untrained,
+)
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
@@ -118,6 +124,7 @@ def predict(
         count = count_text(len(unreadable), "row")
         echo(f"warning: no prediction for {count}: {list_text(unreadable, _SHOWN_FILES)}", err=True)
     if saved.chosen is not None:
+        warn_if_untrained(source, saved.chosen)
         notes += choice_notes(source, saved.chosen, model)
     for note in () if quiet else notes:
         echo(f"note: {note}", err=True)

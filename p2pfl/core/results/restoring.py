@@ -20,6 +20,11 @@ def restored_age(chosen_age: int, generation: int, *, has_old_peers: bool) -> in
     return age_of(next_generation(generation, has_old_peers=has_old_peers), steps)
 
 
+def is_untrained(age: int) -> bool:
+    """Return whether a model has no step, but for the one that `restored_age` gives it."""
+    return steps_of(age) <= min(generation_of(age), 1)
+
+
 def restored_provenance(
     chosen: Provenance, own: Provenance | None, listing: Listing, *, node: str, now: float
 ) -> Provenance:

@@ -161,6 +161,15 @@ def test_restore_doubts_a_best_model_that_0_14_may_have_chosen_anew(state):
     assert "may be spoilt: a loop, and p2pfl up to 0.14, choose it anew" in said
 
 
+@pytest.mark.parametrize(
+    ("age", "warns"), [(0, True), (1, False), (age_of(1, 1), True), (age_of(1, 2), False)]
+)
+def test_an_export_of_an_untrained_model_warns(tmp_path, age, warns):
+    Disk(tmp_path).add("latest", age)
+    said = output("export", tmp_path, tmp_path / "model.npz", "--quiet")
+    assert said.startswith("warning: this model is untrained") == warns
+
+
 def test_restore_mends_a_damaged_checkpoint(state):
     (state / "checkpoint.safetensors").write_bytes(b"broken")
     output("restore", state, "shared")
