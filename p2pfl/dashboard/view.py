@@ -399,8 +399,8 @@ def _heard_ago_s(
 ) -> object:
     if member["is_met"] or not absence:
         return member["heard_ago_s"]
-    # a rumour that it is dead is no sign of life, but its last report and its last step are
-    signs = reported.get("told_ago_s"), absence.get("trained_ago_s")
+    # a rumour that it is dead is no sign of life, but its last report, step and vouch are
+    signs = reported.get("told_ago_s"), absence.get("trained_ago_s"), absence.get("vouched_ago_s")
     return min((ago_s for ago_s in signs if ago_s is not None), default=None)
 
 

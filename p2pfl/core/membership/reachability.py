@@ -75,6 +75,7 @@ class Reachability:
         outbound_only, hosts: see the module; in the order in which they became so.
         indirect: by id, as of the last `refresh`.
         vouched_names: by id, of the members that have been indirect at some time.
+        vouched_at: for the same members, when a voucher was last heard.
         misses_members: set it to ask for vouches although no rumour has named anyone out of reach.
     """
 
@@ -90,6 +91,7 @@ class Reachability:
         self.hosts: dict[str, None] = {}
         self.indirect: dict[str, Indirect] = {}
         self.vouched_names: dict[str, str] = {}
+        self.vouched_at: dict[str, float] = {}
         self.misses_members = False
         self._members = members
         self._limit = limit
@@ -267,8 +269,9 @@ class Reachability:
         before = self.indirect
         verified = set(members.verified())
         self.indirect = self._shortest_paths(verified)
-        for node, (_, vouch) in self.indirect.items():
+        for node, (via, vouch) in self.indirect.items():
             put_bounded(self.vouched_names, node, vouch.name, self._limit)
+            put_bounded(self.vouched_at, node, members.last_heard(via), self._limit)
         self._wants_vouches = bool(self.indirect) or self._has_unreached()
         self._lists.clear()
         joined = [
