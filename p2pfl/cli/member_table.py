@@ -45,6 +45,8 @@ def _row(node: Mapping[str, Any], status: Mapping[str, Any]) -> dict[str, str]:
         "release": format_value(node["version"], "text"),
         "heard": "this node" if node["is_self"] else heard,
         "alarm": format_value(node["alarm"], "text"),
+        "accuracy": format_value(node["accuracy"], "ratio"),
+        "own model": format_value(node["own_accuracy"], "ratio"),
         "share": share_text(node),
         "own steps": format_value(node["own_steps"], "count"),
         "address": node["address"] or "-",

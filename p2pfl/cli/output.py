@@ -188,11 +188,13 @@ def progress_note(text: str, *, quiet: bool = False) -> Iterator[None]:
 
 
 def table_lines(rows: Sequence[Mapping[str, str]]) -> Iterator[str]:
-    """Yield a header line and aligned rows."""
+    """Yield a header line and aligned rows; a wide character takes two columns."""
+    from rich.cells import cell_len, set_cell_size
+
     cells = [list(rows[0]), *([one_line(cell) for cell in row.values()] for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     for line in cells:
-        yield "  ".join(map(str.ljust, line, widths)).rstrip()
+        yield "  ".join(map(set_cell_size, line, widths)).rstrip()
 
 
 def open_in_browser(url: str) -> None:

@@ -53,7 +53,7 @@ class View:
         counts: `6 nodes: 4 training, 1 suspect, 1 dead, and 12 only heard of`.
         figures, traffic: of the whole swarm, and of the source node, each in a line.
         progress: how the run stands and its result, as far as the node tells.
-        notices: the source node's warnings, reasons for throttling, and replaced model.
+        notices: the source node's warnings, throttling and replaced model, and members' alarms.
         events, exchanges: time and sentence of each, the newest first.
         accuracy: time and accuracy of each point, by the id of the node.
         overall: time, mean accuracy, that of the worst tenth, and consensus distance of each point.
@@ -123,7 +123,8 @@ class View:
             f"{weights} weights"
         )
         self._incompatible = [f"{address}: {why}" for address, why in raw["incompatible"].items()]
-        notices = *raw["warnings"], *raw["throttled"], *raw.get("replaced", ())
+        alarms = (f"alarm at {text}" for text in raw.get("alarms", ()))
+        notices = *raw["warnings"], *alarms, *raw["throttled"], *raw.get("replaced", ())
         self.notices = [printable(text) for text in notices]
         self.progress = [text for text in (run_line(raw), result_text(raw)) if text]
         self.at = _time(raw["at"])

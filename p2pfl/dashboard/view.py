@@ -20,8 +20,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from p2pfl.core.wire.messages import Reason, Status
-from p2pfl.support.text import LINE_MAX, printable
-from p2pfl.support.units import duration_text, size_text
+from p2pfl.support.text import LINE_MAX, one_line, printable
+from p2pfl.support.units import duration_text, list_text, size_text
 
 FORMAT = 1
 LINK_S = 60.0
@@ -293,13 +293,36 @@ def view(
         **{key: status.get(key) for key in ("label", "classes", "privacy", "weighting")},
         "progress": progress_of(status),
         "warnings": list(status.get("warnings") or ()),
-        "absences": [
-            *(one["text"] for one in status.get("kept_classes") or ()),
-            *(f"{name} is retired" for name in (status.get("retired") or {}).values()),
-        ],
+        "absences": _absences(status),
+        "alarms": _alarms(shown),
         "replaced": [status["replaced"]["text"]] if status.get("replaced") else [],
         "throttled": list(status.get("throttled") or ()),
     }
+
+
+def _absences(status: Mapping[str, Any]) -> list[str]:
+    """Name the members that the swarm misses; after the end of a run it misses none."""
+    kept = {one["node"]: one["text"] for one in status.get("kept_classes") or ()}
+    names = sorted(
+        one["name"] or node[:8]
+        for node, one in _absent(status).items()
+        if one["state"] == ABSENT and node not in kept
+    )
+    if not names or (progress_of(status) or {}).get("state") == "ended":
+        return list(kept.values())
+    return [*kept.values(), f"{list_text(names)} {'is' if len(names) == 1 else 'are'} absent"]
+
+
+def _alarms(shown: Iterable[Mapping[str, Any]]) -> list[str]:
+    """Name the present members that report an alarm; this node's own is among its warnings."""
+    alarms = sorted(
+        one_line(f"{one['name'] or one['node'][:8]}: {one['alarm']}")
+        for one in shown
+        if one["alarm"] not in (None, "", "none")
+        and not one["is_self"]
+        and one["state"] not in (HEARD_OF, LEFT, Status.DEAD, *FORMER)
+    )
+    return [list_text(alarms)] if alarms else []
 
 
 def node_rows(

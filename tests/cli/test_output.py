@@ -12,7 +12,7 @@ from rich.table import Table
 from rich.text import Text
 
 from p2pfl.cli import _Formatter
-from p2pfl.cli.output import echo, make_console, prepare_streams
+from p2pfl.cli.output import echo, make_console, prepare_streams, table_lines
 from tests.cli.commands import failure
 
 HOSTILE = "a\x1b[2K\rb\x9b1m\u202ec\u2066d\u2028e\x85f"
@@ -77,3 +77,9 @@ def test_closed_standard_streams_are_tolerated(monkeypatch: pytest.MonkeyPatch) 
     assert sys.stdin.read() == ""
     for stream in (sys.stdin, sys.stdout, sys.stderr):
         stream.close()
+
+
+def test_wide_and_combining_characters_keep_the_columns_aligned() -> None:
+    rows = [{"name": name, "id": "1"} for name in ("東京大学", "e\u0301", "anna")]
+    expected = ["name      id", "東京大学  1", "e\u0301         1", "anna      1"]
+    assert list(table_lines(rows)) == expected

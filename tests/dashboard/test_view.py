@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl.cli.watch_view import View
 from p2pfl.dashboard.view import HEARD_OF, OPTIONAL, format_value, number
 from tests.dashboard.builders import (
     ANNA,
@@ -36,7 +37,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
         *("format", "at", "node", "name", "swarm", "is_keyed", "version"),
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
         *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
-        *("absences", "replaced"),
+        *("absences", "alarms", "replaced"),
         *("privacy", "warnings", "fields", "fault_model", "topology", "has_tables"),
         *("label", "classes", "progress", "roster", "weighting"),
         *("run", "trust", "holding", "others"),  # of p2pfl 0.1
@@ -84,6 +85,41 @@ def test_a_rumour_of_death_neither_hides_an_absent_member_nor_counts_as_hearing_
     _, *others = shown(status(rumoured, absent=absent)).values()
     rows = [(node["name"], node["state"], node["heard_ago_s"]) for node in others]
     assert rows == [("bb", "absent", 7200.0), ("cc", "given up", 7200.0)]
+
+
+def test_the_banner_names_the_absent_and_nobody_who_is_not_waited_for() -> None:
+    absent = [
+        {"node": node, "name": node[:2], "is_given_up": node[0] == "e"}
+        for node in (BORIS, CHLOE, DORA, "e" * 32, "f" * 32, "9" * 32)
+    ]
+    kept = [{"node": "f" * 32, "text": "keeping classes of ff"}]
+    found = status(absent=absent, retired={CHLOE: "cc"}, denied=[DORA], kept_classes=kept)
+    assert FakeDashboard(found).view()["absences"] == ["keeping classes of ff", "99, bb are absent"]
+    ended = status(absent=absent, progress={"state": "ended"})
+    assert FakeDashboard(ended).view()["absences"] == []
+
+
+def test_the_alarms_of_present_members_get_a_banner() -> None:
+    found = status(
+        member(BORIS, name="boris"),
+        member(CHLOE),
+        member(DORA, status="dead"),
+        reports=[
+            report(BORIS, alarm="score fell"),
+            report(CHLOE, alarm="none"),
+            report(DORA, alarm="at chance"),
+        ],
+        alarm="at chance",
+    )
+    shown = FakeDashboard(found).view()
+    assert shown["alarms"] == ["boris: score fell"]
+    assert "alarm at boris: score fell" in View(shown).notices
+
+
+def test_a_vouch_counts_as_hearing_a_member_that_the_failure_detector_has_forgotten() -> None:
+    absent = {"node": BORIS, "name": "b", "is_given_up": False, "trained_ago_s": 7200.0}
+    found = shown(status(absent=[absent | {"vouched_ago_s": 60.0}]))
+    assert found[BORIS]["heard_ago_s"] == 60
 
 
 def test_unknown_values_are_null() -> None:

@@ -32,6 +32,7 @@ def test_absent_retired_and_denied_members_keep_their_rows_through_a_restart():
         await retire(a.node, "c", is_study=False)
         states = {name: row["state"] for name, row in rows(a).items()}
         assert states == {"a": "alone", "b": "denied", "c": "retired", "d": "left"}
+        assert re.search("accuracy +own model", format_status(describe(a.node)))
         assert rows(a)["b"]["version"] == p2pfl.__version__
         await world.stop(a)
         await asyncio.sleep(60)

@@ -11,6 +11,7 @@ import pytest
 
 import p2pfl.dashboard
 from p2pfl.core.wire.messages import Status
+from p2pfl.dashboard.view import FIELDS
 from p2pfl.products.tables.analytics.findings import Metrics, Scores
 from tests.page.node import EVIL, NOW, Node, happened, member, merge, view
 from tests.page.visit import CONTRASTS, REFUSED, texts, visit, wait
@@ -59,6 +60,15 @@ def test_the_page_opens_on_the_run_and_has_the_protocol_one_click_away(browser: 
         assert page.url.endswith("#protocol")
 
 
+def test_the_first_table_has_the_own_models_score_and_the_id_that_commands_take(browser) -> None:
+    seen = view(nodes=[member(0), member(1, name="n1", own_accuracy=0.125)])
+    seen["fields"] = [field._asdict() for field in FIELDS]
+    with Node(seen) as node, visit(browser, node.url, fragment="") as page:
+        wait(page, "members-note", "own model")
+        assert texts(page, "#members-body [data-key=own_accuracy]") == ["–", "0.125"]
+        assert texts(page, "#members-body [data-key=id]") == ["00000000", "9e3779b1"]
+
+
 def test_the_page_of_a_table_compares_each_site_with_itself_alone(browser: Any) -> None:
     both = {"swarm": Metrics(auc=0.9), "alone": Metrics(auc=0.8), "gain": 0.1, "margin": 0.02}
     scores = Scores(task="classification", rows=400, **both)
@@ -71,8 +81,8 @@ def test_the_page_of_a_table_compares_each_site_with_itself_alone(browser: Any) 
         wait(page, "headline", "together is clearly better at 1 of 1")
         assert page.text_content("#purpose") == "Predicts state"
         assert texts(page, "#members-body tr") == [
-            "n1training2000.8000.9001 s ago",
-            "n2training–––1 s ago",
+            "n1training2000.8000.9001 s ago00000000",
+            "n2training–––1 s ago9e3779b1",
         ]
         assert "AUC together0.900mean of 1 live model" in page.text_content("#headline")
         result = {"id": "3fa91c0b22de", "sites": ["n1"], "score": "AUC 0.91", "ago_s": 4.0}
@@ -211,6 +221,8 @@ def test_throttling_and_warnings_are_shown_while_they_last(browser: Any) -> None
         page.wait_for_selector("#warnings >> text=another runs as this node")
         node.publish(absences=["keeping classes of <b>anna</b>"])
         page.wait_for_selector("#absences >> text=keeping classes of <b>anna</b>")
+        node.publish(alarms=["<b>ben</b>: score fell"])
+        page.wait_for_selector("#alarms >> text=<b>ben</b>: score fell")
         node.publish(throttled=[], warnings=[])
         page.wait_for_selector("#throttled", state="hidden")
 

@@ -9,7 +9,7 @@ import { hasAlarm, isMet, stateOf } from "./swarm.js";
 const REPORT_EVERY_S = 5;
 const REPORT_TIMEOUT_MS = 20_000;
 const MEMBERS = 12;
-const FLEET = ["alarm", "heard_ago_s", "version"]; // fields of the view; a phone shows only the first
+const FLEET = ["own_accuracy", "alarm", "heard_ago_s", "version"]; // fields of the view
 const MAIN_SCORE = { classification: ["AUC", "auc"], regression: ["R²", "r2"] };
 
 // For a node that does not say how its run stands, by its own state.
@@ -161,6 +161,7 @@ export class Overview {
     for (const field of FLEET.flatMap((wanted) => swarm.view.fields.filter(({ key }) => key === wanted))) {
       columns.push([field.key, field.title, (node) => swarm.textOf(node, field) || "–"]);
     }
+    columns.push(["id", "id", ({ node }) => node.slice(0, 8)]); // as commands take it
     setItems(byId("members-head"), columns, ([key]) => key, ([key, head]) => el("th", { scope: "col", "data-key": key }, head));
     const make = () => el("tr", {}, ...columns.map(([key]) => el("td", { "data-key": key }, named(""))));
     setItems(byId("members-body"), met.slice(0, MEMBERS), ({ node }) => [node, ...columns.map(([key]) => key)].join(), make, (row, node) => {
@@ -169,6 +170,7 @@ export class Overview {
     });
     const notes = [
       met.length > MEMBERS && `And ${write.count(met.length - MEMBERS)} more, listed in the details below.`,
+      columns.some(([key]) => key === "own_accuracy") && "Own is the accuracy of each node's own model, which leans towards its data.",
       scores.length && `${title} of each node's live model, on its held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
     ];
     setText(byId("members-note"), notes.filter(Boolean).join(" "));

@@ -43,7 +43,7 @@ export class Panels {
     this.details();
     this.staleness();
     this.list("timeline", timeline);
-    for (const name of ["warnings", "absences", "replaced", "throttled", "notes"]) this.list(name, view[name]);
+    for (const name of ["warnings", "alarms", "absences", "replaced", "throttled", "notes"]) this.list(name, view[name]);
     byId("privacy").hidden = !view.privacy;
     byId("privacy-left").value = view.privacy?.share_left ?? 0;
     setText(byId("privacy-text"), view.privacy?.text ?? "");
