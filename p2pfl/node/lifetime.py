@@ -230,8 +230,8 @@ class Lifetime:
             if error := node.recorder.lack_of_memory or node.recorder.rule_error:
                 raise error  # or it would train on, and never mix
             now = node.clock()
-            for revocation in self.revocations.fresh() if self.revocations is not None else ():
-                node.trust.deny(revocation)
+            if self.revocations is not None:
+                node.trust.deny(*self.revocations.fresh())
             node.initiator.detach_slow_exchanges()
             if overlay is not None or not node.initiator.partners.rule.links_all:
                 overlay = overlay or self._new_overlay()

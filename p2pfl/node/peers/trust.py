@@ -34,6 +34,7 @@ from p2pfl.node.peers.incompatible import named
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor, RevocationList, Signer
+from p2pfl.support.units import list_text
 
 log = logging.getLogger(__name__)
 
@@ -201,7 +202,7 @@ class Trust:
         if not self.ban(offender):
             return
         self.recorder.counters.count_peer_fault(offender, Reason.EQUIVOCATION)
-        self._report(offender, f"signed two models for exchange {proof.first.seq}")
+        self._report([offender], f"signed two models for exchange {proof.first.seq}")
         if was_verified:  # so that throwaway keys cannot fill the disk or the queue
             self._proofs_to_forward.extend([proof] * _PROOF_FORWARDS)
             if self.on_proof is not None:
@@ -213,7 +214,7 @@ class Trust:
         """Count a peer's fault; too many suspend it, if senders are authenticated."""
         self.recorder.counters.count_peer_fault(peer, reason)
         if self.authenticates and self.reputation.fault(peer, reason, self.clock()):
-            self._report(peer, f"too many faults, most recently {reason}")
+            self._report([peer], f"too many faults, most recently {reason}")
 
     def ban(self, peer: str) -> bool:
         """Ban a peer against which there is proof; True if it was not banned yet."""
@@ -223,15 +224,19 @@ class Trust:
             self.recorder.members(self.members.ban(peer, now))
         return is_new
 
-    def deny(self, revocation: Revocation) -> None:
-        """Exclude a revoked or locally denied node."""
-        if revocation.node in self.denied and self.denied[revocation.node].proof:
-            return
-        self._only_shut_out.discard(revocation.node)
-        self.denied[revocation.node] = revocation
-        self.recorder.members(self.members.ban(revocation.node, self.clock()))
-        why = "revoked by the swarm's admission key" if revocation.proof else "denied here"
-        self._report(revocation.node, why, kind="denied")
+    def deny(self, *revocations: Revocation) -> None:
+        """Exclude revoked or locally denied nodes; the log gets one line for each reason."""
+        by_reason: dict[str, list[str]] = {}
+        for revocation in revocations:
+            if revocation.node in self.denied and self.denied[revocation.node].proof:
+                continue
+            self._only_shut_out.discard(revocation.node)
+            self.denied[revocation.node] = revocation
+            self.recorder.members(self.members.ban(revocation.node, self.clock()))
+            why = "revoked by the swarm's admission key" if revocation.proof else "denied here"
+            by_reason.setdefault(why, []).append(revocation.node)
+        for why, peers in by_reason.items():
+            self._report(peers, why, kind="denied")
 
     def shut_out(self, peer: str) -> None:
         """Exclude a peer until `let_in`."""
@@ -270,10 +275,15 @@ class Trust:
             self.revocations.keep(revocation)
         return True
 
-    def _report(self, peer: str, why: str, kind: str = "suspended") -> None:
-        is_own = peer == self.me and self.is_revoked
-        log.warning("%s", REVOKED if is_own else f"peer {peer[:8]} is {kind}: {why}")
-        self.recorder.notice(kind, why, peer)
+    def _report(self, peers: list[str], why: str, kind: str = "suspended") -> None:
+        others = [peer[:8] for peer in peers if not (peer == self.me and self.is_revoked)]
+        if len(others) < len(peers):
+            log.warning("%s", REVOKED)
+        if others:
+            who = f"peer {others[0]} is" if len(others) == 1 else f"peers {list_text(others)} are"
+            log.warning("%s %s: %s", who, kind, why)
+        for peer in peers:
+            self.recorder.notice(kind, why, peer)
 
 
 class ProofQueue:

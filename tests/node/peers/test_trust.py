@@ -573,3 +573,13 @@ async def test_equivocation_in_headers_alone_is_banned_without_storing_evidence(
     await asyncio.sleep(1)
     assert node.trust.reputation.is_suspended(ATTACKER, 1e9)
     assert not swarm.evidence
+
+
+@virtual
+async def test_a_long_deny_list_gets_one_warning(swarm: Swarm, caplog) -> None:
+    listed = [Revocation(f"{number:08}", 0, b"") for number in range(100)]
+    node = swarm.start("a1", LEARNER, revocations=MemoryRevocations(listed))
+    await asyncio.sleep(1)
+    (line,) = (text for text in caplog.messages if "denied" in text)
+    assert line.endswith("00000004 and 95 more are denied: denied here")
+    assert len(node.trust.denied) == len(swarm.details("a1", "denied")) == 100
