@@ -93,9 +93,16 @@ def _add_deny_of_0_1(command: click.Command) -> None:
         ctx = click.get_current_context()
         root: Any = ctx.find_root().command
         revoke = root.get_command(ctx, "cert").get_command(ctx, "revoke")
-        deprecated("`p2pfl deny --key-file`", "use `p2pfl cert revoke`")
         given = {"node_id": params["member"], "key_file": key_file, "as_json": params["as_json"]}
-        return ctx.invoke(revoke, **given, out=out or Path("denied.jsonl"))
+        try:
+            ctx.invoke(revoke, **given, out=out or Path("denied.jsonl"))
+        except ConfigError as error:  # most likely it got the swarm's key, as other commands do
+            raise ConfigError(
+                "to deny a member, leave out --key-file, since the command asks a running node; "
+                f"with it, a certificate is revoked as by `p2pfl cert revoke`, but {error}"
+            ) from None
+        deprecated("`p2pfl deny --key-file`", "use `p2pfl cert revoke`")
+        return None
 
     command.params += [
         click.Option(["--key-file"], hidden=True),

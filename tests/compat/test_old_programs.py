@@ -72,6 +72,13 @@ def test_a_strict_swarm_is_made_with_the_old_commands(tmp_path, monkeypatch, not
     assert len(notices()) == 1
 
 
+@pytest.mark.parametrize("member", ["clara", "3fa91c07", "a" * 32])
+def test_a_denial_with_the_swarms_key_is_told_to_leave_it_out(member, tmp_path):
+    key = written(tmp_path / "swarm.key", (HERE / "0.1/swarm.key").read_text())
+    said = refusal("deny", member, "--key-file", key)
+    assert said.startswith("to deny a member, leave out --key-file")
+
+
 def test_the_authority_of_a_key_is_the_one_that_0_1_printed():
     shown = json_output("run-key", "show", "--key", (HERE / "0.1/swarm.key").read_text())
     assert shown["authority"].startswith("914d 83ec ff33 92f0 ")
