@@ -21,6 +21,7 @@ IN_THE_SLOW_TIER = {
     },
     "0.14": set(),
     "0.15": set(),
+    "0.16": set(),
 }
 """Of the slow tests that repeat per release, these cover a format that the release has changed."""
 

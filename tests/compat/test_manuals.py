@@ -154,7 +154,9 @@ def test_a_users_test_passes(release, listing, swarm, live_swarm):
 @each("node")
 async def test_a_node_runs_until_it_stops(release, listing, monkeypatch, capsys):
     start = p2pfl.start_node
-    monkeypatch.setattr(p2pfl, "start_node", lambda name, **own: start(name, **own | {"cycles": 2}))
+    monkeypatch.setattr(
+        p2pfl, "start_node", lambda *name, **own: start(*name, **own | {"cycles": 2})
+    )
     await eval(compile(listing, "listing.py", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT))
     assert "2 cycles are done" in capsys.readouterr().out
 

@@ -31,6 +31,7 @@ RELEASES = (
     "0.13",
     "0.14",
     "0.15",
+    "0.16",
 )
 LEARNERS = ("numpy_learner.NumpyLearner(", "torch_learner.TorchLearner(")
 TRANSLATED = ("option node --page", *(f"call p2pfl.learning.{name}" for name in LEARNERS))
