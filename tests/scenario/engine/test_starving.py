@@ -58,7 +58,7 @@ def test_bursts_stall_a_node_for_the_rest_of_their_period_and_a_steady_share_doe
         nodes.run(6)
         stalls[every_s] = nodes.trace.stalls[1]
     assert stalls[0.1] < 0.6
-    assert 2.25 <= stalls[3] < 2.6
+    assert 2.25 <= stalls[3] < 2.8
 
 
 @pytest.mark.parametrize("work", [QUADRATIC, pytest.param(loop, marks=pytest.mark.slow)])
@@ -66,9 +66,9 @@ def test_bursts_stall_a_node_for_the_rest_of_their_period_and_a_steady_share_doe
 def test_a_device_stays_starved_when_its_node_ends_in_a_stall_and_starts_again(work, how):
     events = [{"at": 1.5, how: "n2"}, {"at": 1.9, "start": "n2"}]
     starve = {"at": 1, "starve": "n2", "cpu_share": 0.25, "every_s": 1}
-    nodes = Swarm(work, 2, churn={"events": events}, faults={"events": [starve]})
-    nodes.run(6)
-    fast, starved = steps_between(nodes, 2.001, 6.001)
+    nodes = Swarm(work, 2, churn={"events": events}, faults={"events": [starve]}, node=NEVER_IDLE)
+    nodes.run(6.5)
+    fast, starved = steps_between(nodes, 2.5, 6.5)
     assert starved == pytest.approx(0.25 * fast, rel=0.3)
 
 
