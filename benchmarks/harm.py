@@ -4,7 +4,8 @@
     python benchmarks/harm.py --mode gossip         the same, against plain gossip
     python benchmarks/harm.py --mode long           task files and loops in long runs of gossip
     python benchmarks/harm.py --mode long --optimizers momentum adam adamw
-    python benchmarks/harm.py --mode absence        task files that lose a member
+    python benchmarks/harm.py --mode absence        a member departs, is starved or stalls
+    python benchmarks/harm.py --mode absence --faults starved stalls
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
     python benchmarks/harm.py --commit main
 
@@ -16,6 +17,11 @@ seeds, and only those count as confirmed.
 
 No task file is dropped. Its served models are scored over the last fifth of the run, and "early"
 over the first; a loss in either is repeated. A "norm" is that of the weights at the end.
+
+A swarm with a starved or stalling member is scored by what the others serve in the second half of
+the run. Its "gain" is over the same swarm with that member dead, and its "gain over plain" over the
+same fault with staleness_rule = "plain". "Own gain" is the latter for the stalling member's own
+served model, in the worst tenth of its scores.
 
 Finished runs are kept, and used again while the code is the same. The images are Debian's
 dataset-fashion-mnist.
@@ -37,6 +43,7 @@ from _harm.draws import draw
 from _harm.gossip_draws import OPTIMIZERS, draw_long
 from _harm.gossip_runs import gossip
 from _harm.scripts import scripts_of
+from _harm.weak_members import PLAIN, draw_stalling, draw_starved, weak_member
 from _shared.commit import ROOT, Checkout, checked_out
 from _shared.report import finish, progress, table
 from _shared.results import Figures, Results, difference, digest, join_options, resumable
@@ -50,9 +57,13 @@ REMEDIES_OFF = {
     "long": ["train.momentum=0", "train.drift_correction=false"],
     "absence": ["train.keep_classes=false"],
 }
-TASK_FILES = {"long": draw_long, "absence": draw_absence}
+WEAK_MEMBERS = {"starved": draw_starved, "stalls": draw_stalling}
+FAULTS = {"departure": "absence", **{one: one for one in WEAK_MEMBERS}}
+"""Those of --mode absence, each with the mode of its own search."""
+TASK_FILES = {"long": draw_long, "absence": draw_absence, **WEAK_MEMBERS}
 """The modes that draw task files instead of scripts."""
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
+GAINS |= {"gain over plain": "beside plain", "own gain": "own accuracy"}
 LEARNT = 60
 
 
@@ -65,6 +76,8 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
         return gossip(draw_long(number), seed, keys)
     if mode == "absence":
         return absence(draw_absence(number), seed, keys)
+    if (fault := mode.removesuffix(", dead")) in WEAK_MEMBERS:
+        return weak_member(WEAK_MEMBERS[fault](number), seed, keys, is_dead=fault != mode)
     if mode == "pooled":
         return runners.pooled(script, seed, scripts_of)
     try:
@@ -95,6 +108,11 @@ class Search:
     def pair(self, number: int, repeat: int) -> tuple[Figures, Figures]:
         """Return the figures with the defaults, and with the remedies off."""
         mode, keys = self._options.mode, self._options.set
+        if mode in WEAK_MEMBERS:
+            on, plain = (self.run(number, repeat, mode, one) for one in (keys, [*keys, PLAIN]))
+            dead = self.run(number, repeat, f"{mode}, dead", keys)
+            on, plain = ({**one, "beside plain": one["accuracy"]} for one in (on, plain))
+            return on, plain | dead
         off = [*keys, *REMEDIES_OFF[mode]]
         return self.run(number, repeat, mode, keys), self.run(number, repeat, mode, off)
 
@@ -118,7 +136,8 @@ class Search:
             number = row["script"]
             progress(f"{len(rows) + 1} of {count}, script {number}: {self.describe(number)}")
             on, off = self.pair(number, 0)
-            row.update(off=off["accuracy"], defaults=on["accuracy"])
+            reference = "dead" if self._options.mode in WEAK_MEMBERS else "off"
+            row.update({reference: off["accuracy"], "defaults": on["accuracy"]})
             row.update({name: on[one] - off[one] for name, one in GAINS.items() if one in on})
             if "norm" in on:
                 row.update({"norm, off": off["norm"], "norm": on["norm"]})
@@ -145,7 +164,8 @@ def _loss(row: dict[str, Any]) -> float:
 
 
 def _command(number: int, options: argparse.Namespace) -> str:
-    words = ["--first", str(number), "--count", "1", "--mode", options.mode]
+    mode = ["absence", "--faults", *options.faults] if options.faults else [options.mode]
+    words = ["--first", str(number), "--count", "1", "--mode", *mode]
     words += ["--commit", options.commit] if options.commit else []
     words += ["--set", *options.set] if options.set else []
     return f"python benchmarks/harm.py {shlex.join(words)}"
@@ -160,6 +180,7 @@ def parse() -> argparse.Namespace:
     add("--first", type=int, default=1000, help="the number of the first script")
     add("--count", type=int, default=60, help="so many scripts that pooled training learns")
     add("--optimizers", nargs="+", choices=OPTIMIZERS, help="of --mode long; others are skipped")
+    add("--faults", nargs="+", choices=FAULTS, help="of --mode absence; by default each in turn")
     add("--repeat-above", type=float, default=2, metavar="POINTS", help="repeat larger losses")
     add("--repeats", type=int, default=3, help="on so many further seeds")
     add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="configure the nodes")
@@ -171,11 +192,24 @@ def parse() -> argparse.Namespace:
         parser.error("--count and --repeats must be at least 1, and --first at least 0")
     if options.optimizers and options.mode != "long":
         parser.error("--optimizers needs --mode long")
+    if options.faults and options.mode != "absence":
+        parser.error("--faults needs --mode absence")
     return options
 
 
 def main() -> None:
-    options = parse()
+    options, figures = parse(), {}
+    if options.mode != "absence":
+        figures = search_and_print(options)
+    else:
+        for fault in options.faults or FAULTS:
+            print(f"\n{fault}")
+            own = vars(options) | {"mode": FAULTS[fault], "faults": [fault]}
+            figures[fault] = search_and_print(argparse.Namespace(**own))
+    finish(figures, as_json=options.json, packages=["numpy", "torch"])
+
+
+def search_and_print(options: argparse.Namespace) -> dict[str, Any]:
     with checked_out(options.commit) as checkout:
         search = Search(checkout, options)
         rows = search.first_look()
@@ -187,8 +221,7 @@ def main() -> None:
         print(f"on {options.repeats} further seeds", table(repeated), "", sep="\n")
     for number in (row["script"] for row in repeated):
         print(f"{search.describe(number)}\n    {_command(number, options)}")
-    figures = {"scripts": rows, "mean": mean, "repeated": repeated}
-    finish(figures, as_json=options.json, packages=["numpy", "torch"])
+    return {"scripts": rows, "mean": mean, "repeated": repeated}
 
 
 if __name__ == "__main__":

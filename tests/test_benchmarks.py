@@ -203,6 +203,39 @@ def test_the_search_for_harm_repeats_a_long_run_that_loses_only_early(command, l
     assert [(row["script"], row["early gain"]) for row in found["repeated"]] == [(1, -5)]
 
 
+def test_a_weak_member_is_compared_with_a_dead_one_and_with_plain_gossip(
+    command, load, monkeypatch
+):
+    def measure(_checkout, _function, number, _repeat, mode, keys):
+        if mode.endswith("dead"):
+            return {"accuracy": 80}
+        if mode == "starved":
+            return {"accuracy": 80 - 10 * number + len(keys)}
+        return {"accuracy": 80, "own accuracy": 75 if keys else 60 + 15 * number}
+
+    monkeypatch.setattr(load("_shared.commit").Checkout, "call", measure)
+    found = command("harm --mode absence --faults starved stalls --first 0 --count 2")
+    (starved,), (stalls,) = found["starved"]["repeated"], found["stalls"]["repeated"]
+    assert (starved["script"], starved["gain"], starved["gain over plain"]) == (1, -10, -1)
+    assert (stalls["script"], stalls["gain"], stalls["own gain"]) == (0, 0, -15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stall_s", "has_fault"), [(0, True), (0, False), (0.6, True)])
+def test_a_drawn_weak_member_runs_also_on_a_release_without_the_fault(
+    load, monkeypatch, stall_s, has_fault
+):
+    if not load("_race.course").DEBIAN_DATA.exists():
+        pytest.skip("needs Debian's dataset-fashion-mnist")
+    weak = load("_harm.weak_members")
+    monkeypatch.setattr(weak, "FAULTS", ["starve"] * has_fault)
+    swarm = weak.GossipDraw(depth=0, devices=3, split="own classes", step_s=0.025, cycles=40)
+    draw = weak.WeakMember(swarm, 0.1, 0.5, stall_s, is_relayed=True)
+    figures = weak.weak_member(draw, 1, [], is_dead=False)
+    assert len(figures) == (2 if stall_s else 1)
+    assert all(accuracy > 40 for accuracy in figures.values())
+
+
 @pytest.mark.slow
 def test_a_drawn_absence_runs_with_classes_of_each_devices_own(load, monkeypatch):
     if not load("_race.course").DEBIAN_DATA.exists():

@@ -60,7 +60,11 @@ def torch_parts(draw: GossipDraw) -> dict[str, Any]:
 
 
 def loop_of(
-    draw: GossipDraw, task: SimpleNamespace, shards: list[np.ndarray], seed: int
+    draw: GossipDraw,
+    task: SimpleNamespace,
+    shards: list[np.ndarray],
+    seed: int,
+    report_every: int = 0,
 ) -> Callable[[int, int], None]:
     """Return a script that trains the task's model without end, and reports the swarm's score."""
     x, y, test_x, test_y = map(torch.tensor, (*task.train_data, *task.test_data))
@@ -89,7 +93,7 @@ def loop_of(
                 if scheduler is not None and step < draw.steps:
                     scheduler.step()
                 swarm.step(loss)
-                if step % (draw.steps // _REPORTS) == 0:
+                if step % (report_every or draw.steps // _REPORTS) == 0:
                     report(swarm, model)
 
     return program
