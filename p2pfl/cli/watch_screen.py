@@ -39,6 +39,7 @@ _COLOURS = {
     "alone": "yellow",
     "idle": "yellow",
     "not mixing": "yellow",
+    "slow": "yellow",
     "throttled": "cyan",
     "suspect": "bold yellow",
     "dead": "bold red",

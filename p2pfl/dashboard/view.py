@@ -30,6 +30,8 @@ LINK_S = 60.0
 HEARD_OF = "only heard of"
 """State of a member known only from rumours, whatever status they give it."""
 
+SLOW = "slow"
+
 LEFT = "left"
 """State of a member that shut down gracefully."""
 
@@ -412,6 +414,9 @@ def _state(member: Mapping[str, Any], reported: object, absence: Mapping[str, An
         return absence["state"]
     if not member["is_met"]:
         return HEARD_OF
+    # any other reported state gives the reason, and a starved member is suspected again and again
+    if member.get("is_slow") and reported in (None, "", "training"):
+        return SLOW
     if member["status"] == Status.ALIVE:
         return reported or "unknown"
     return LEFT if member["status"] == Status.DEAD and member["left"] else member["status"]

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol
 
+from p2pfl.core.exchange.step_counts import StepCounts
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.node_state import Denial, KnownMember
 from p2pfl.core.results.provenance import Provenance
@@ -88,6 +89,12 @@ class SpeedWatch(Protocol):
 
     def actual_shares(self, intended: Mapping[str, float]) -> dict[str, float]:
         """Return how much these members count at their present speeds."""
+
+    def paces(self) -> StepCounts:
+        """Take the latest counts, and return what says who lags and who is slow."""
+
+    def slow_members(self) -> set[str]:
+        """Return the ids of the members that are here, and far below their usual pace."""
 
     def warnings(self) -> list[str]:
         """Return what is to be said of members that count too little."""

@@ -482,7 +482,7 @@ class Node:
         )
 
     def _choose_mode(self, saved: Checkpoint, models: ModelStore | None, queued_s: Clock) -> None:
-        self.speeds = Speeds(self)
+        self.speeds = Speeds(self, saved.provenance.node_state.members)
         if self.config.stop.members and self.learner.is_loop:
             assert self.keeper is not None
             self.mode = lockstep = features.LockstepMode(

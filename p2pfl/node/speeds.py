@@ -1,18 +1,19 @@
 """Unequal speeds in gossip, where a member's data count in proportion to its steps.
 
-A node says how much each member really counts, and warns of one that counts far too little. With
-`train.wait_for_slow` it takes no more steps than the slowest member. No update is ever weighted by
-speed.
+A node says how much each member really counts, and warns of one that counts far too little, or has
+fallen far below its own usual pace. With `train.wait_for_slow` it waits for the slowest member. No
+update is ever weighted by speed.
 """
 
 from __future__ import annotations
 
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.exchange.step_counts import BREAK_S, StepCounts
+from p2pfl.core.results.node_state import KnownMember
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node import weighting
 
@@ -47,12 +48,22 @@ class _Speed(NamedTuple):
 
 
 class Speeds:
-    """One node's view of the members' speeds."""
+    """One node's view of the members' speeds.
 
-    def __init__(self, node: Components) -> None:
+    Args:
+        known: the members of the checkpoint that the node starts from.
+    """
+
+    def __init__(self, node: Components, known: Iterable[KnownMember] = ()) -> None:
         self._warnings: list[str] = []
         self._node = node
-        self._counts = StepCounts(node.id)
+        self._counts = StepCounts(node.id, node.config.limits.max_peers + 1)
+        # a run with an end waits for its sites by their statements
+        self._judges_pace = node.config.may_wait and not node.config.stop.members
+        if self._judges_pace:
+            slow = {one.node: one.usual_speed for one in known if one.usual_speed > 0}
+            self._counts.restore(slow, node.clock())
+        self._told_slow: set[str] = set()
         self._waits = node.config.waits_for_slow and not node.learner.is_loop
         self._waited_at: dict[str, float] = {}
         self._window_began = node.clock()
@@ -77,16 +88,31 @@ class Speeds:
         return sorted(peer for peer, at in self._waited_at.items() if at > since)
 
     def actual_shares(self, intended: Mapping[str, float]) -> dict[str, float]:
-        """Return how much these members count at their present speeds; none while nobody steps."""
-        speeds = self._counts.speeds()
-        weights = {member: share * speeds.get(member, 0.0) for member, share in intended.items()}
+        """Return how much these members count; none for one whose speed is not measured yet."""
+        speeds, standing = self._counts.speeds(), self._counts.standing
+        weights = {
+            member: share * speeds.get(member, 0.0)
+            for member, share in intended.items()
+            if member in speeds or member in standing
+        }
         total = sum(weights.values())
         return {member: weight / total for member, weight in weights.items()} if total else {}
 
+    def paces(self) -> StepCounts:
+        """Take the latest counts, and return what says who lags and who is slow."""
+        if self._judges_pace:
+            self._observe()
+        return self._counts
+
+    def slow_members(self) -> set[str]:
+        """Return the ids of the members that are here, and far below their usual pace."""
+        return set(filter(self._node.peers.is_member, self._counts.long_slow(self._node.clock())))
+
     def warnings(self) -> list[str]:
-        """Return one warning at most, for as long as its cause lasts."""
+        """Return one warning of each kind at most, for as long as its cause lasts."""
+        of_slow = [self._slow_warning(slow)] if (slow := self.slow_members()) else []
         # packets prompt `check`, and a node that is left alone gets none
-        return [] if self._node.peers.is_alone() else self._warnings
+        return of_slow + ([] if self._node.peers.is_alone() else self._warnings)
 
     def check(self) -> None:
         """Measure the speeds, and log each member that counts too little once."""
@@ -94,6 +120,9 @@ class Speeds:
         if node.keeper is None and node.status is None:
             return  # a lean simulation cannot afford a counter for each pair of nodes
         self._observe()
+        if untold := self.slow_members() - self._told_slow:
+            self._told_slow |= untold
+            log.warning("%s", self._slow_warning(untold))
         if node.clock() - self._window_began >= _WINDOW_S:
             self._judge(self._end_window())
 
@@ -107,7 +136,7 @@ class Speeds:
         return {
             member: _Speed(*sorted((mean, max(counts[member] - before[member], 0) / seconds)))
             for member, mean in self._counts.speeds().items()
-            if member in before
+            if member in before and member not in self._counts.slow
         }
 
     def _judge(self, speeds: Mapping[str, _Speed]) -> None:
@@ -132,11 +161,15 @@ class Speeds:
     def _observe(self) -> None:
         node = self._node
         now = node.clock()
-        counts = {peer: node.peers.peer(peer).steps for peer in self._gossiping_peers()}
+        peers = self._gossiping_peers()
+        counts = {peer: node.members.steps_of(peer) for peer in peers}
         if self._is_gossiping and node.learner.has_data and not node.state.rule.schedule.is_idle:
             counts[node.id] = node.state.own_steps
         rest_s = node.rest.pause_s(now)
         self._counts.observe(node.state.own_steps, counts, now, rest_s)
+        if self._judges_pace:
+            first_hand = {peer: node.peers.stated_steps(peer) for peer in peers}
+            self._counts.judge(first_hand, now, is_paced=bool(rest_s or self.waits_for()))
 
     @property
     def _is_gossiping(self) -> bool:
@@ -158,6 +191,13 @@ class Speeds:
         keeper = self._node.keeper
         classes = keeper.absences_in_gossip() if keeper else None
         return classes is not None and classes.are_alike(member, others)
+
+    def _slow_warning(self, slow: set[str]) -> str:
+        return (
+            f"slow, at under a quarter of the usual pace: {weighting.names(self._node, slow)}; "
+            "such a member counts as away until it is back at half, so look for what takes its "
+            "processor or memory"
+        )
 
     def _warning(self, slow: set[str], fast: list[str], ratio: float) -> str:
         node = self._node

@@ -216,14 +216,15 @@ class Absences:
         whose = f"of {name}" if one.stated else f"that {name} may have"
         # a namesake may be the same device, with a new id and other data
         fix = f"if it has gone for good, run `p2pfl retire {node[:8]}`; " if has_namesake else ""
+        is_slow = record.is_slow(node) and self._node.peers.is_member(node)
         return {
             "node": node,
             "name": one.name,
             "since": since.isoformat(),
             # members read the status, and kept classes are ones that this node lacks
             "classes": self._kept[node] if self._tells else None,
-            "text": f"keeping classes {one_line(whose)}, away since {since:%Y-%m-%d %H:%M} UTC; "
-            f"{fix}train.keep_classes = false stops that",
+            "text": f"keeping classes {one_line(whose)}, {'slow' if is_slow else 'away'} since "
+            f"{since:%Y-%m-%d %H:%M} UTC; {fix}train.keep_classes = false stops that",
         }
 
     def kept_classes(self) -> list[dict[str, Any]]:

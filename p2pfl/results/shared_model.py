@@ -266,7 +266,8 @@ class SharedModel:
         record, contributors, idle = self.record, self.contributors, self.idle()
         # the last update, its exchange and a peer's goodbye can all fall between two observations
         were_training = contributors.are_training
-        advances = record.observe([own, *self._peers.peers()], now, self._results.today(), idle)
+        members, paces = [own, *self._peers.peers()], self._node.speeds.paces()
+        advances = record.observe(members, now, self._results.today(), idle, paces)
         contributors.observe(advances, now, idle)
         if were_training or contributors.are_training:
             self._age_with_all = age

@@ -1,6 +1,8 @@
 """Measures how fast the members train, and how far this node is ahead of each.
 
-Every release states its count of steps in packets and rumours, so nothing is sent for this.
+Every release states its count of steps in packets and rumours, so nothing is sent for this. It is
+the one measure of speed: the shares in the status, the warnings, waiting, and who is away since it
+has slowed down (`usual_pace.py`) all read it.
 
 A node that waits bounds its lead in steps, as in stale synchronous parallel training. It does not
 match the members' speeds: two nodes that did so would keep each other slow after the slow member
@@ -18,6 +20,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from statistics import median_low
 
+from p2pfl.core.exchange.usual_pace import UsualPace
+from p2pfl.core.limits import put_bounded
+
 BREAK_S = 60.0
 _PATIENCE_GAPS = 3
 """A count is overdue after so many of its usual gaps, and `_PATIENCE_MIN_S`."""
@@ -26,6 +31,8 @@ _GAPS_KEPT = 5
 """Their median counts, so that one stall does not lengthen the wait in the next."""
 _MEMORY_S = 60.0
 """The time constant of the mean speed."""
+_OBSERVED_EVERY_S = 1.0
+"""A node that runs observes more often than this."""
 
 
 @dataclass(slots=True)
@@ -55,6 +62,15 @@ class _Counter:
         """The mean steps a second, once there is a gap."""
         return self.steps / self.seconds
 
+    @property
+    def is_measured(self) -> bool:
+        """Whether the speed rests on enough counts to be called usual."""
+        return len(self.gaps) >= _PATIENCE_GAPS and self.seconds >= _PATIENCE_MIN_S
+
+    def is_leap(self, count: int, gap_s: float) -> bool:
+        """Whether this count would double the mean, as when the own clock has stood still."""
+        return self.is_measured and count - self.count > self.steps + 2 * self.speed * gap_s
+
     def advance(self, count: int, now: float) -> None:
         """Take a higher count."""
         steps = count - self.count
@@ -77,16 +93,31 @@ class _Counter:
 
 
 class StepCounts:
-    """Follows the counts of the members that train, and that of this node, `me`."""
+    """Follows the counts of the members that train, and that of this node, `me`.
 
-    def __init__(self, me: str) -> None:
+    Args:
+        limit: how many members are remembered, also while they are gone.
+
+    Attributes:
+        lagging, slow: the peers that are so, whether or not they are here; see `usual_pace.py`.
+        standing: the members that are here, and in a break.
+    """
+
+    def __init__(self, me: str, limit: int = 1024) -> None:
+        self.lagging: set[str] = set()
+        self.slow: set[str] = set()
+        self.standing: set[str] = set()
         self._me = me
+        self._limit = limit
         self._counters: dict[str, _Counter] = {}
+        self._paces: dict[str, UsualPace] = {}
         self._stepping: dict[str, _Counter] = {}
         self._own_steps = 0
+        self._observed_at = -math.inf
+        self._running_s = self._earned_s = 0.0
 
     def observe(self, own_steps: int, counts: Mapping[str, int], now: float, rest_s: float) -> None:
-        """Take the present counts, and forget the members that are not among them.
+        """Take the present counts; the members that are not among them are gone for now.
 
         Args:
             counts: by id, with this node's if it trains.
@@ -94,24 +125,92 @@ class StepCounts:
         """
         taken = own_steps - self._own_steps
         self._own_steps = own_steps
-        known = self._counters
-        self._counters = {}
+        self._stepping, self.standing = {}, set()
         for member, count in counts.items():
-            counter = known.get(member)
+            counter = known = self._counters.get(member)
             if counter is None or count < counter.count:  # a crash sets a count back
                 counter = _Counter(count)
             counter.lead += taken
-            gap_s = now - counter.changed_at
-            if count > counter.count and gap_s > BREAK_S + rest_s:
-                counter = _Counter(count, now)  # a break says nothing of its speed
-            elif count > counter.count and gap_s > 0:
-                counter.advance(count, now)
-            self._counters[member] = counter
-        self._stepping = {
-            member: counter
-            for member, counter in self._counters.items()
-            if counter.gaps and now - counter.changed_at <= BREAK_S + rest_s
-        }
+            if count > counter.count and (gap_s := now - counter.changed_at) > 0:
+                if gap_s > BREAK_S + rest_s or counter.is_leap(count, gap_s):
+                    counter = _Counter(count, now)  # a break says nothing of its speed
+                else:
+                    counter.advance(count, now)
+            if counter is not known:
+                put_bounded(self._counters, member, counter, self._limit)
+            if BREAK_S + rest_s < now - counter.changed_at < math.inf:
+                self.standing.add(member)
+            elif counter.gaps:
+                self._stepping[member] = counter
+        if own := self._stepping.get(self._me):
+            most_s = max(_PATIENCE_GAPS * own.gaps[-1], _OBSERVED_EVERY_S)
+            self._earned_s = min(self._earned_s + taken / own.speed, most_s, own.patience_s)
+        else:
+            self._earned_s = _OBSERVED_EVERY_S
+
+    def judge(self, first_hand: Mapping[str, int], now: float, *, is_paced: bool) -> None:
+        """Find who lags and who is slow, after `observe`.
+
+        A peer's time passes only as far as this node has taken its own usual steps. So a node that
+        has slept or is starved itself judges nobody.
+
+        Args:
+            first_hand: the peers' latest counts, without rumours that may be old.
+            is_paced: the members train below their speed on purpose, so nobody falls short.
+        """
+        passed_s = 0.0 if is_paced else min(now - self._observed_at, self._earned_s)
+        self._observed_at = now
+        self._running_s += passed_s
+        self._earned_s -= passed_s
+        for peer, count in first_hand.items():
+            pace = self._pace_of(peer)
+            if count != pace.count:
+                self._judge(peer, pace, count, now)
+
+    def _judge(self, peer: str, pace: UsualPace, count: int, now: float) -> None:
+        pace.judge(count, self._running_s, self._speed_beside(peer), now)
+        counter = self._stepping.get(peer)
+        if pace.shortfall_s:
+            self.lagging.add(peer)
+            if pace.is_slow:
+                self.slow.add(peer)
+            return
+        if counter is not None and peer in self.slow and pace.speed:
+            counter.steps = pace.speed * counter.seconds  # that spell says nothing of its speed
+        elif counter is not None and counter.is_measured:
+            pace.speed, pace.patience_s = counter.speed, counter.patience_s
+        self.lagging.discard(peer)
+        self.slow.discard(peer)
+
+    def _speed_beside(self, peer: str) -> float:
+        """Return this node's speed; if it does not train, that of the slowest other member."""
+        if own := self._stepping.get(self._me):
+            return own.speed
+        others = (one.speed for member, one in self._stepping.items() if member != peer)
+        return min(others, default=math.inf)
+
+    def _pace_of(self, peer: str) -> UsualPace:
+        if peer not in self._paces:
+            put_bounded(self._paces, peer, UsualPace(), self._limit)
+            self.lagging &= self._paces.keys()
+            self.slow &= self._paces.keys()
+        return self._paces[peer]
+
+    def usual_speeds(self) -> dict[str, float]:
+        """Return the usual steps a second of the slow peers, which a restart must know."""
+        return {peer: self._paces[peer].speed for peer in self.slow}
+
+    def restore(self, usual_speeds: Mapping[str, float], now: float) -> None:
+        """Continue from what `usual_speeds` has returned."""
+        for peer, speed in usual_speeds.items():
+            self._pace_of(peer).begin_slow(speed, _PATIENCE_MIN_S, now)
+            self.lagging.add(peer)
+            self.slow.add(peer)
+
+    def long_slow(self, now: float) -> set[str]:
+        """Return the slow peers, without those that may just have come back from an absence."""
+        paces = self._paces
+        return {peer for peer in self.slow if now - paces[peer].slow_since > paces[peer].patience_s}
 
     def counts(self) -> dict[str, int]:
         """Return the counts of all that are not in a break."""
@@ -122,9 +221,9 @@ class StepCounts:
         return {member: counter.speed for member, counter in self._stepping.items()}
 
     def room(self, now: float, rest_s: float) -> dict[str, int]:
-        """Return how many more steps this node may take beside each peer that is not in a break."""
+        """Return how many more steps this node may take beside each peer that it waits for."""
         return {
             member: counter.room(now, rest_s)
             for member, counter in self._stepping.items()
-            if member != self._me
+            if member != self._me and member not in self.slow
         }

@@ -166,6 +166,12 @@ class PeerTable:
         steps = member.own_steps if member else 0
         return Peer(node, name or node[:8], steps, self.is_member(node))
 
+    def stated_steps(self, peer: str) -> int:
+        """The count of steps in a peer's latest packet, or that which its voucher has told."""
+        if (member := self._members.member(peer)) is None:
+            return 0
+        return member.own_steps if peer in self.reachability.indirect else member.direct_steps
+
     def incarnation_of(self, peer: str) -> int:
         """How often a peer has been started; negative if that is not known."""
         member = self._members.member(peer)

@@ -44,7 +44,10 @@ class Baseline:
 
 @dataclass(frozen=True, slots=True)
 class KnownMember:
-    """A peer that last trained `away_s` ago, and what it `stated` of this layout's classes."""
+    """A peer that last trained `away_s` ago, and what it `stated` of this layout's classes.
+
+    Only one that is slow has a `usual_speed`, in steps a second.
+    """
 
     node: str
     name: str
@@ -55,6 +58,7 @@ class KnownMember:
     was_present: bool = False
     is_given_up: bool = False
     can_seal: bool = False
+    usual_speed: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ export const STATES = {
   starting: ["has not finished its first cycle", "M0-1.25L1.25 0L0 1.25L-1.25 0Z"],
   idle: ["is connected, but has long added no training steps", square],
   "not mixing": ["trains and is connected, but its exchanges fail", circle(1) + circle(0.45)],
+  slow: ["trains far below its usual pace, and counts as away", square],
   throttled: ["is paused by its throttle settings", square],
   waiting: ["keeps its privacy budget until enough nodes are there", square],
   spent: ["has ended its private training; mixes, does not train", circle(1)],

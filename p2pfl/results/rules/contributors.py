@@ -55,6 +55,8 @@ class Contributors:
             was_partner = is_peer and peer.node in self.last and record.me in self.last
             if not before and (was_partner or not peer.is_member):
                 continue  # its past steps are no news
+            if peer.node in record.lagging:
+                continue  # the others have forgotten more meanwhile than these steps teach
             steps, updates = self._parts.get(peer.node, (0, 0))
             if before is None:  # its past steps are its part, and put nobody else behind
                 self._parts[peer.node] = 0, _UPDATES_OF_SLOW

@@ -1,14 +1,15 @@
 """The one record of who trains in a swarm that gossips, and who is away. It does no I/O.
 
     training   it is here, and its count of steps grows at its usual pace
-    away       the failure detector misses it, it says that it is paused, or it has taken no step
-               that counts while this node trained for `STALLED_S`; in a shorter break it is
-               neither training nor away
+    away       the failure detector misses it, it says that it is paused, it is far below its own
+               usual pace (`core/exchange/usual_pace.py`), or it has taken no step that counts
+               while this node trained for `STALLED_S`; in a shorter break, or while it only lags,
+               it is neither training nor away
     given up   it has been away for `GIVEN_UP_S`, or a newcomer has replaced it (`namesakes.py`)
     excluded   it is denied, revoked or retired (`../decisions.py`); like given up, while that holds
 
-One that trains again is a member again. Silence alone says nothing, in a large swarm or on a slow
-line. The record is saved with each checkpoint, and peers tell each other who is away.
+One that is away stays so until it trains. Silence alone says nothing, in a large swarm or on a
+slow line. The record is saved with each checkpoint, and peers tell each other who is away.
 
 Serving (`contributors.py`), teaching and the status (`absences.py`) only read it. Sealing asks it
 who is excluded; who must sign is a matter of the sites' statements (`attendance.py`).
@@ -23,6 +24,7 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
 
+from p2pfl.core.exchange.step_counts import StepCounts
 from p2pfl.core.membership.peer_table import Peer, PeerTable
 from p2pfl.core.results.node_state import Denial, KnownMember, Retirement
 from p2pfl.core.results.provenance import DAY_S, Provenance
@@ -103,6 +105,7 @@ class MemberRecord:
 
     Attributes:
         here: those that the failure detector does not miss.
+        lagging: those whose latest steps are too few to count.
         present, away: the peers that have trained in this run, and are not given up.
         excluded: the members for which `is_excluded` holds.
         retirements, denials: the latest of each member, by id; see `decisions.py`.
@@ -118,6 +121,7 @@ class MemberRecord:
         self.known = {me: Member("", now)}
         self.here = {me}
         self.training: set[str] = set()
+        self.lagging: Container[str] = ()
         self.present: set[str] = set()
         self.away: set[str] = set()
         self.excluded: tuple[str, ...] = ()
@@ -132,6 +136,7 @@ class MemberRecord:
         self._began_at = now
         self._is_live: dict[str, bool] = {}
         self._stalled_before = -math.inf
+        self._usual_speeds: Mapping[str, float] = {}  # of the slow
 
     def member(self, node: str) -> Member:
         """Return the entry of a node, which may be a new one."""
@@ -146,6 +151,10 @@ class MemberRecord:
         """Return the denials that are in force, by id."""
         return {node: one for node, one in self.denials.items() if not one.is_lifted}
 
+    def is_slow(self, node: str) -> bool:
+        """Return whether a member is far below its usual pace, or was so when it last trained."""
+        return node in self._usual_speeds
+
     def is_excluded(self, node: str) -> bool:
         """Return whether nobody is to wait for a node, since it is denied, revoked or retired."""
         retirement = self.retirements.get(node)
@@ -154,13 +163,21 @@ class MemberRecord:
         return self._is_banned(node)
 
     def observe(
-        self, peers: Sequence[Peer], now: float, today: float, idle: Container[str] = ()
+        self,
+        peers: Sequence[Peer],
+        now: float,
+        today: float,
+        idle: Container[str] = (),
+        paces: StepCounts | None = None,
     ) -> list[Advance]:
         """Take the counts of all known nodes, this one included, and return those that are news.
 
         Args:
             idle: those whose learning rate is too low for their steps to count.
+            paces: says who lags, whose steps do not count either, and who is slow.
         """
+        if paces is not None:
+            self.lagging, self._usual_speeds = paces.lagging, paces.usual_speeds()
         self.here, self.training, advances = self._peers.unsuspected(), set(), []
         self.has_grown = False
         for peer in peers:
@@ -169,7 +186,7 @@ class MemberRecord:
             is_rumour = peer.name == node[:8]  # which has the id for a name
             if peer.name != one.name and not (is_rumour and one.name):
                 self._rename(node, peer.name)
-            counts = node in self.here and node not in idle
+            counts = node in self.here and node not in idle and node not in self.lagging
             if peer.steps and peer.steps != one.steps:
                 advances.append(self._count(peer, one, now))
                 if counts:
@@ -231,7 +248,7 @@ class MemberRecord:
         return self.known[node].joined_at is not None or self._is_banned(node)
 
     def _call_roll(self, now: float) -> None:
-        self.present, self.away = set(), set()
+        was_away, self.present, self.away = self.away, set(), set()
         gone = self.known.keys() - self.here
         self.excluded = tuple(sorted(filter(self.is_excluded, gone)))
         known = self.known
@@ -239,8 +256,9 @@ class MemberRecord:
             if node == self.me or one.joined_at is None or one.is_given_up:
                 continue
             is_gone = node not in self.here and now > one.expected_until
-            is_stalled = node not in self.training and one.trained_at < self._stalled_before
-            if not (is_gone or is_stalled or one.paused_in is not None):
+            must_train = node in was_away or one.trained_at < self._stalled_before
+            is_stalled = must_train and node not in self.training
+            if not (is_gone or is_stalled or self.is_slow(node) or one.paused_in is not None):
                 self.present.add(node)
             elif now - one.trained_at > GIVEN_UP_S:
                 one.is_given_up = True
@@ -328,6 +346,7 @@ class MemberRecord:
                 was_present=node in self.present,
                 is_given_up=one.is_given_up or one.joined_at is None,
                 can_seal=one.can_seal,
+                usual_speed=self._usual_speeds.get(node, 0.0),
             )
             for node, one in self.known.items()
             if self._is_kept(node) and node != self.me
