@@ -12,7 +12,6 @@ from tests.node.swarm import Quadratic, virtual
 from tests.node.test_speeds import CORNERS
 from tests.results.test_absences import MODEL, X, Y, kept, play, recall
 
-
 STEP_S = 0.019, 0.023, 0.027
 
 
