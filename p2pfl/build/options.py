@@ -76,10 +76,11 @@ def config_from_options(
             put(found, OPTIONS_IN_TABLES.get(name, name), plain)
     _refuse_secrets(found, where)
     if "topology" in found:
-        from p2pfl.lan.topology_files import is_topology_file, load_rule
+        from p2pfl.lan.topology_files import is_topology_file, load_rule_of_node
 
         if is_topology_file(str(found["topology"])):
-            found["topology"] = load_rule(found["topology"]).text
+            name = str(found.get("name") or host_name())
+            found["topology"] = load_rule_of_node(found["topology"], name).text
     config = from_mapping({"name": host_name()} | found, DeviceConfig, where=where)
     if "name" not in found:
         config.model_fields_set.discard("name")  # a default, which may change between starts

@@ -108,7 +108,8 @@ def show(
             from p2pfl.lan.topology_files import load_labels
             from p2pfl.scenario.plots import plot_topology
 
-            figure = plot_topology(rule, members, measured, name, load_labels(rule_or_file))
+            labels = load_labels(rule_or_file, MAX_NODES)
+            figure = plot_topology(rule, members, measured, name, labels)
             try:
                 figure.savefig(path, facecolor="white")
             except OSError as error:
@@ -134,14 +135,14 @@ def resolve_rule(text: str) -> tuple[Rule, str]:
     from p2pfl.lan.topology_files import is_topology_file, load_rule, read_rule
 
     if is_topology_file(text):
-        return load_rule(text), Path(text).stem
+        return load_rule(text, MAX_NODES), Path(text).stem
     try:
         rule = parse_rule(text)
     except ConfigError:
         files = files_by_name("topologies", *TOPOLOGY_ENDINGS)
         if text not in files:
             raise
-        return read_rule(files[text]), text
+        return read_rule(files[text], MAX_NODES), text
     return rule, rule.name if rule.links else rule.text
 
 
@@ -347,7 +348,7 @@ def _file_row(path: Path, nodes: int) -> dict[str, Any]:
 
     row = {"file": path.name, "about": "", "error": None}
     try:
-        rule = read_rule(path)
+        rule = read_rule(path, MAX_NODES)
         row["about"] = description(path)
         return row | _measure(rule, path.name, None if rule.links else nodes)
     except ConfigError as error:

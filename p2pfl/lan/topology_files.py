@@ -1,4 +1,4 @@
-"""Reads topology rules from TOML files, and from the graph files of `graph_files.py`.
+"""Reads topology rules from TOML files, and from the graph files of `graph_files/`.
 
 networkx is imported lazily, to keep a node's start fast.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import logging
+import math
 from collections.abc import Mapping
 from functools import cache, lru_cache
 from os.path import isfile
@@ -24,8 +25,11 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+NODES_MAX = 100_000
+"""Of a scenario. The reading of a graph file stops as soon as it links more."""
 
-def load_rule(text: str) -> Rule:
+
+def load_rule(text: str, nodes_max: float = NODES_MAX) -> Rule:
     """Parse `text` as a rule, or read it as a file if `is_topology_file` says so.
 
     A file that is not there may be one that comes with p2pfl, with or without `topologies/`.
@@ -33,15 +37,35 @@ def load_rule(text: str) -> Rule:
     Raises:
         ConfigError: as for `read_rule` and `p2pfl.core.topology.parse_rule`.
     """
-    return read_rule(_located(text)) if is_topology_file(text) else parse_rule(text)
+    return read_rule(_located(text), nodes_max) if is_topology_file(text) else parse_rule(text)
 
 
-def load_labels(text: str) -> Mapping[str, str]:
+def load_rule_of_node(text: str, name: str) -> Rule:
+    """Read a topology file for the real node with this name, which may be a label in it.
+
+    Programs such as igraph and yEd make the ids up, and keep the names of devices in labels.
+
+    Raises:
+        ConfigError: as for `read_rule`, but no graph is too large.
+    """
+    rule, labels = load_rule(text, math.inf), load_labels(text, math.inf)
+    if nfc(name) not in labels.values():
+        return rule
+    from p2pfl.lan.graph_files.vertices import can_be_vertices, merely_count
+
+    named = {end: labels.get(end, end) for link in rule.links for end in link}
+    are_made_up = name not in named and merely_count(list(labels | named))
+    if not (are_made_up and can_be_vertices(list(named.values()))):
+        return rule
+    return edges([vertex_name(named[end]) for end in link] for link in rule.links)
+
+
+def load_labels(text: str, nodes_max: float = NODES_MAX) -> Mapping[str, str]:
     """Return the labels by vertex, if `text` names a graph file that `load_rule` reads."""
     if not is_topology_file(text) or text.lower().endswith(".toml"):
         return {}
     path = _located(text)
-    return _graph_file(read_bounded(path), path.name)[1]
+    return _graph_file(read_bounded(path), path.name, nodes_max)[1]
 
 
 def _located(text: str) -> Path:
@@ -56,18 +80,18 @@ def is_topology_file(text: str) -> bool:
     return text.lower().endswith(TOPOLOGY_ENDINGS) and not text.startswith(EDGES)
 
 
-def read_rule(path: Path) -> Rule:
+def read_rule(path: Path, nodes_max: float = NODES_MAX) -> Rule:
     """Read a topology file.
 
     TOML: `rule = "torus"` with its parameter under its own name (`columns = 4`), or
     `edges = [["a", "b"], ...]` with ids or names; `description` is free text. Any other
-    format: a graph with mutual links, whose vertices are ids or names.
+    format: a graph with mutual links, whose vertices are ids or names, at most `nodes_max`.
 
     Raises:
         ConfigError: naming the file, the key, its value and what is allowed.
     """
     try:
-        return _from_table(_table(path))
+        return _from_table(_table(path, nodes_max))
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
 
@@ -81,13 +105,13 @@ def description(path: Path) -> str:
         ConfigError: the file cannot be read, or is not of the format that its name says.
     """
     try:
-        text = _table(path).get("description")
+        text = _table(path, NODES_MAX).get("description")
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
     return " ".join(text.split()) if isinstance(text, str) else ""
 
 
-def _table(path: Path) -> dict[str, Any]:
+def _table(path: Path, nodes_max: float) -> dict[str, Any]:
     try:
         content = read_bounded(path)
     except OSError as error:
@@ -96,7 +120,7 @@ def _table(path: Path) -> dict[str, Any]:
         # an invalid path, such as one with a NUL byte
         raise ConfigError(f"cannot be read: {error}") from None
     if path.suffix.lower() in set(TOPOLOGY_ENDINGS) - {".toml"}:
-        return _graph_file(content, path.name)[0]
+        return _graph_file(content, path.name, nodes_max)[0]
     return parse_toml(content)
 
 
@@ -136,13 +160,16 @@ def _reject_unknown(values: Mapping[str, Any], allowed: list[str]) -> None:
 
 
 @lru_cache(maxsize=4)  # a scenario asks many times
-def _graph_file(content: bytes, name: str) -> tuple[dict[str, Any], dict[str, str]]:
+def _graph_file(
+    content: bytes, name: str, nodes_max: float
+) -> tuple[dict[str, Any], dict[str, str]]:
     """Convert a graph file to the table that the equivalent TOML file would give, and labels."""
     import networkx as nx
 
-    from p2pfl.lan.graph_files import READERS
+    from p2pfl.lan.graph_files import read_graph
+    from p2pfl.lan.graph_files.vertices import label_of
 
-    drawn = READERS["." + name.lower().rpartition(".")[2]](content)
+    drawn = read_graph(content, "." + name.lower().rpartition(".")[2], nodes_max)
     graph = simple_graph(drawn)
     if has_weights(drawn):
         _warn_once(f"{name}: the weights of its links are not used; see gossip.mixing_rule")
@@ -151,10 +178,7 @@ def _graph_file(content: bytes, name: str) -> tuple[dict[str, Any], dict[str, st
     vertices = {node: nfc(vertex_name(node)) for node in graph}
     links = [[vertices[end] for end in link] for link in graph.edges()]
     labels = {
-        vertices[node]: nfc(" ".join(str(value).split()))
-        for node, data in graph.nodes(data=True)
-        for key, value in data.items()
-        if key.lower() == "label" and value is not None and str(value).strip()
+        vertices[node]: label for node, data in graph.nodes(data=True) if (label := label_of(data))
     }
     return {"edges": links, "description": graph.graph.get("description")}, labels
 

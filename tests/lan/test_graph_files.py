@@ -94,7 +94,7 @@ def test_two_spellings_of_a_name_get_a_warning(tmp_path, caplog):
         len(load_rule(saved(tmp_path, "a.csv", "Rome,Oslo\nROME,Bari\nBari,Graz\nOslo,Graz")).links)
         == 4
     )
-    assert "'ROME' and 'Rome' are two nodes" in caplog.text
+    assert "'Rome' and 'ROME' are two nodes" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -60,12 +60,7 @@ def read_csv(file: Readable, expected: Expected, encoding: str | None = None) ->
     csv.field_size_limit(max(csv.field_size_limit(), LINE_MAX))
     reader = TextReader(file, expected.bytes_max, LINE_MAX, encoding)
     chunks = (chunk.replace(BREAK, "").replace(EXACT, "") for chunk in reader)
-    beginning = _beginning(chunks)
-    if declared := _DECLARATION.match(beginning):
-        separator = declared[1]
-        beginning = beginning[declared.end() - 1 :]
-    else:
-        separator = _find_separator(beginning, expected.names)
+    separator, beginning = separator_of(_beginning(chunks), expected.names)
     records = _Records(separator, expected.row_word)
     builder = GridBuilder(records.parse(beginning, 0), expected, separator)
     _add_chunks(chunks, separator, records, builder)
@@ -79,6 +74,13 @@ def read_csv(file: Readable, expected: Expected, encoding: str | None = None) ->
     if len(grid.row_numbers) * len(grid.header) > _ARROW_PAYS_CELLS and not find_spec("pyarrow"):
         grid.notes.append("pip install pyarrow makes reading a file of this size faster")
     return grid
+
+
+def separator_of(text: str, names: Sequence[str]) -> tuple[str, str]:
+    """Return a table's separator, and its text with Excel's line "sep=;" left empty."""
+    if declared := _DECLARATION.match(text):
+        return declared[1], text[declared.end() - 1 :]
+    return _find_separator(text, names), text
 
 
 def _beginning(chunks: Iterator[str]) -> str:
