@@ -276,8 +276,8 @@ def _open_state_directory(
     if lasting.protected is None:
         lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
         # whoever has asked an earlier process has stopped waiting, unlike after a new spec
-        for file, _ in _QUESTIONS.values():
-            (path / file).unlink(missing_ok=True)
+        for request, _ in _QUESTIONS.values():
+            (path / request).unlink(missing_ok=True)
     if ready.budget is not None:
         ready.budget.state_directory = path
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)
