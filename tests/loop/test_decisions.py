@@ -69,7 +69,7 @@ def test_a_state_directory_has_its_denials_as_soon_as_its_model_is_set_aside(tmp
 
 def restore_at_stopped(loops, choice):
     disk = loops.host("a").disk
-    with as_state_dir(disk, disk.newest_layout, "loop", EPOCH_S + 100) as path:
+    with as_state_dir(disk, "loop", EPOCH_S + 100) as path:
         restore_stopped(path, choice)
 
 

@@ -5,7 +5,8 @@ After a calm:
 - all members train and serve one training;
 - the last decision holds: a restore, and the last ruling on each member;
 - no trained model was replaced without being kept, or by less training without a decision;
-- an export covers every live member, and the classes of an absent one are kept.
+- an export covers every live member, and the classes of an absent one are kept;
+- a table's spec leaves out a denied site.
 
 A decision that is lost with a disk binds nobody. So each device has the decisions that it surely
 knows: those made at it, and those of all with whom it has been through a calm.
@@ -21,9 +22,10 @@ from p2pfl.core.events import Notice
 from p2pfl.core.generations import steps_of
 from p2pfl.core.results.listing import REPLACED_MAX
 from p2pfl.core.results.provenance import REPLACED, SEALED, SHARED
-from p2pfl.node.status import describe
 from p2pfl.sim.world import EPOCH_S
+from tests.sim.fleet_kinds import LOOPS, ODD_PLACE, ODD_UNIT, RELAY, TABLE, deviation_in_spec
 from tests.sim.fleet_models import UPDATES_MAX, updates_in
+from tests.sim.last_release import module
 
 TRAINED_UPDATES = 10
 """Fewer may be lost unsaid, as are the last ones of a device that falls asleep."""
@@ -69,7 +71,7 @@ class Ruling:
 class Seen:
     """A node's own model at one moment."""
 
-    process: object
+    node: object
     lineage: int
     updates: np.ndarray
     steps: int
@@ -96,7 +98,8 @@ class Checks:
         restoring: the running host that has been told to restore, until it has done so.
     """
 
-    def __init__(self, log, tell):
+    def __init__(self, log, tell, kinds):
+        self._kinds = kinds
         self.failures = []
         self.events = []
         self.memory = defaultdict(Memory)
@@ -106,6 +109,7 @@ class Checks:
         self._log, self._tell = log, tell
         self._seen = {}
         self._ran_at = {}
+        self._ids = defaultdict(set)
         self._unsaved = np.zeros(UPDATES_MAX, bool)
 
     def record(self, place, event):
@@ -120,6 +124,13 @@ class Checks:
 
     def on_down(self, place): ...
     def on_resume(self, place): ...
+
+    def status(self, host):
+        return module(self._kinds.package(host), "node.status").describe(host.node)
+
+    def _places(self, members):
+        """Return those of the members that train."""
+        return {one.place for one in members if self._kinds.of[one.place] != RELAY}
 
     def fail(self, text):
         """Only the first failure counts, as the others mostly follow from it."""
@@ -143,6 +154,11 @@ class Checks:
         self._rulings[ruling.state, ruling.node] = ruling
         self.memory[host].decisions.add(ruling)
 
+    def on_new_weights(self, host):
+        """A loop has begun from the first weights, so no restore binds it; a ruling still does."""
+        memory = self.memory[host]
+        memory.decisions = {one for one in memory.decisions if isinstance(one, Ruling)}
+
     def on_power_cut(self, host, now):
         saved = host.disk.load()
         unsaved = self._seen[host].updates
@@ -153,12 +169,13 @@ class Checks:
     def look_at(self, host, now, *, is_restored=False):
         """Notice if a node's model has been replaced."""
         self._ran_at[host.disk.node] = now
+        self._ids[host.place].add(host.disk.node)
         before, state = self._seen.get(host), host.node.state
-        after = Seen(host.process, state.lineage, updates_in(state.x), steps_of(state.age), now)
+        after = Seen(host.node, state.lineage, updates_in(state.x), steps_of(state.age), now)
         self._seen[host] = after
         if after.updates.any():
             self._log.last_model[host.disk.node] = after.updates
-        if before is None or before.process is not after.process:
+        if before is None or before.node is not after.node:
             return
         # two exchanges at once can each take half of a new update, so a lost one proves nothing
         if before.lineage == after.lineage:
@@ -193,9 +210,17 @@ class Checks:
         log = self._log
         for host in members:
             trainers = log.device[updates_in(host.node.state.x) & (log.at > since)]
-            if not {one.place for one in members} <= set(trainers.tolist()):
+            if not self._places(members) <= set(trainers.tolist()):
                 return False
         return True
+
+    def have_heard(self, members, since):
+        """Whether each has heard of everybody's steps since then; a relay passes those on late."""
+        ids = [one.disk.node for one in members if one.place in self._places(members)]
+        records = [host.node.keeper.shared.record.known for host in members]
+        return all(
+            one in known and known[one].trained_at > since for known in records for one in ids
+        )
 
     def have_missed(self, members, absent):
         """Whether the failure detector of each member has noticed that these devices are away."""
@@ -222,7 +247,7 @@ class Checks:
         known = set().union(*(self.memory[host].decisions for host in members))
         for host in members:
             await host.node.prepare_export()
-            own, status = updates_in(host.node.state.x), describe(host.node)
+            own, status = updates_in(host.node.state.x), self.status(host)
             models = {
                 "trains": own,
                 "serves": updates_in(host.node.result(sealed=False).weights),
@@ -237,6 +262,7 @@ class Checks:
             self._check_kept(host, status)
             self._check_export(host, models["exports"], status, members)
             self._check_classes(host, members, known)
+            self._check_spec(host, known)
         for host in members:
             self.on_ruling(host, seen := Ruling("retired", host.disk.node, False, now))
             known.add(seen)
@@ -295,13 +321,15 @@ class Checks:
         )
         if awaited:  # by docs/which-model.md, the result is then from before they left
             return
-        lacking = {one.place for one in members} - set(self._log.device[export].tolist())
+        lacking = self._places(members) - set(self._log.device[export].tolist())
         if lacking:
             name = host.disk.listing().default
             self.fail(f"d{host.place} exports '{name}', which lacks d{min(lacking)}")
 
     def _check_classes(self, host, members, known):
-        log = self._log
+        log, kinds = self._log, self._kinds
+        if kinds.is_private or kinds.of[host.place] in (*LOOPS, RELAY):  # they follow no teacher
+            return
         last_ids = dict(zip(log.device[: log.count].tolist(), log.node, strict=False))
         # a model that was begun anew while a device was away has never known its class
         trainers = set(log.device[updates_in(host.node.state.x)].tolist())
@@ -310,5 +338,17 @@ class Checks:
             denied = self._rulings.get(("denied", last_ids[device]))
             is_member = retired in known and not retired.holds
             is_allowed = denied is None or (denied in known and not denied.holds)
-            if is_member and is_allowed:
+            # a denied node may not know that another is allowed again, which then is no member here
+            is_away = self._ran_at[last_ids[device]] < log.clock() - 2 * LOOK_EVERY_S
+            if is_member and is_allowed and is_away and kinds.of[device] not in LOOPS:
                 self.fail(f"d{host.place} does not keep the class of d{device}, which is away")
+
+    def _check_spec(self, host, known):
+        kinds = self._kinds
+        older = [kinds.of[place] for place in kinds.older]
+        if kinds.of[host.place] != TABLE or TABLE in older:  # by docs/tables.md, it then stays
+            return
+        odd = [self._rulings.get(("denied", node)) for node in self._ids[ODD_PLACE]]
+        is_out = all(one in known and one.holds for one in odd)
+        if is_out and deviation_in_spec(host.node) > ODD_UNIT / 100:
+            self.fail(f"d{host.place} has the statistics of a denied site in its spec")

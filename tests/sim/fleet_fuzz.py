@@ -4,7 +4,8 @@ Devices join, sleep, are split, lose power, and get wiped or restored state dire
 operator retires and denies members, restores models and begins anew, through the code behind those
 commands. A few actions are followed by a calm and the checks of `fleet_checks.py`, several times.
 
-Each seed uses only some kinds of action, which then come often enough to meet each other.
+Each seed uses only some kinds of action, which then come often enough to meet each other. It also
+draws what its devices run (`fleet_kinds.py`).
 Only the swarms of even seeds seal, since that is costly.
 """
 
@@ -12,24 +13,25 @@ import asyncio
 from contextlib import suppress
 from copy import copy
 from hashlib import blake2b
+from unittest.mock import patch
 
 import numpy as np
 
-from p2pfl.build import restoring, retiring
 from p2pfl.config import NodeConfig
 from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.restore import restore
-from p2pfl.node.status import describe
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Presence
+from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import EPOCH_S, World
 from tests.sim.fleet_checks import LOOK_EVERY_S, Checks, Memory, Ruling
-from tests.sim.fleet_models import DEVICES_MAX, LAYOUT, Tracer, UpdateLog, updates_in
+from tests.sim.fleet_kinds import LOOPS, PRIVACY, RELAY, TABLE, LoopProgram, kinds_of, program_of
+from tests.sim.fleet_models import CYCLE_S, CYCLE_STEPS, DEVICES_MAX, Tracer, UpdateLog, updates_in
+from tests.sim.last_release import module
 from tests.sim.mishaps import Result, pick
 from tests.sim.state_dirs import as_state_dir
 
-CYCLE_S, CYCLE_STEPS = 1.0, 100
 CONFIG = NodeConfig.model_validate(
     {
         "train": {
@@ -72,25 +74,36 @@ def plan_of(seed):
 class Fleet:
     """The devices of one seed, and their operator; each action is a method."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, kinds):
+        self.kinds = kinds
         self.rng = rng = np.random.default_rng([seed, 140])
         self.story = []
         self.actions_begun = 0
         self.log = UpdateLog(lambda: self.now)
-        self.checks = Checks(self.log, self._tell)
+        self.checks = Checks(self.log, self._tell, kinds)
         self._name_count = pick(rng, [1, 2, DEVICES_MAX, DEVICES_MAX])
-        has_all_classes = bool(rng.integers(2))
+        self._has_all_classes = bool(rng.integers(2))
+        keys = {"seal": seed % 2 == 0} | ({"privacy": PRIVACY} if kinds.is_private else {})
         self.world = World(
             seed=seed,
             names=(),
-            config=CONFIG.model_copy(update={"seal": seed % 2 == 0}),
-            learner=lambda place, _: Tracer(self.log, self.world.hosts[place], has_all_classes),
+            config=CONFIG.model_copy(update=keys),
+            learner=lambda place, _: self._program(self.world.hosts[place]),
             step_s=(),
             conditions=Conditions(0.005, 0.5, loss_probability=pick(rng, [0, 0, 0.03])),
             recorder=self.checks,
         )
         self._backups = {}
         self._cuts = []
+        self._loops = {}
+
+    def _program(self, host):
+        return program_of(host, self.kinds, CONFIG, Tracer(self.log, host, self._has_all_classes))
+
+    def _node(self, *, node_id, **arguments):
+        host = next(one for one in self.world.hosts if one.disk.node == node_id)
+        with outside():
+            return module(self.kinds.package(host), "node").Node(node_id=node_id, **arguments)
 
     @property
     def now(self):
@@ -98,7 +111,8 @@ class Fleet:
 
     def play(self, plan):
         try:
-            self.world.play(lambda: self._script(plan))
+            with patch("p2pfl.sim.world.Node", self._node):
+                self.world.play(lambda: self._script(plan))
         except Exception as error:  # report it and continue with the next seed
             self.checks.fail(repr(error))
         deaths = [f"{name} died: {why}" for name, why in self.world.deaths.items()]
@@ -106,18 +120,25 @@ class Fleet:
         return Result((*deaths, *self.checks.failures), events.hexdigest(), tuple(self.story))
 
     async def _script(self, plan):
-        async with asyncio.TaskGroup() as tasks:
-            watching = tasks.create_task(self._watch())
-            for _ in range(self.rng.integers(2, 5)):
-                await self.join()
-            for kind, seed in [*plan, ("retire_the_absent", 0)]:
-                self.rng = np.random.default_rng(seed)
-                self.actions_begun += 1
-                await getattr(self, kind)()
-                if self.checks.failures:
-                    break
-                await asyncio.sleep(pick(self.rng, PAUSES_S))
-            watching.cancel()
+        async with asyncio.TaskGroup() as self._tasks:
+            watching = self._tasks.create_task(self._watch())
+            try:
+                await self._act(plan)
+            finally:
+                watching.cancel()
+                for loop in self._loops.values():
+                    loop.kill()
+
+    async def _act(self, plan):
+        for _ in range(self.rng.integers(2, 5) + (RELAY in self.kinds.of)):
+            await self.join()
+        for kind, seed in [*plan, ("retire_the_absent", 0)]:
+            self.rng = np.random.default_rng(seed)
+            self.actions_begun += 1
+            await getattr(self, kind)()
+            if self.checks.failures:
+                break
+            await asyncio.sleep(pick(self.rng, PAUSES_S))
 
     async def _watch(self):
         while True:
@@ -136,16 +157,20 @@ class Fleet:
         hosts = self._hosts(*presences)
         return [pick(self.rng, hosts)] if hosts else []
 
-    def _start(self, host):
+    async def _start(self, host):
         host.disk.is_torn = False
-        self.world.start(host)
+        if host not in self._loops:
+            self.world.start(host)
+        elif await self._loops[host].start(self._tasks):
+            self.checks.on_new_weights(host)
         self.checks.look_at(host, self.now)
-        self._tell(f"d{host.place} starts as {host.name} ({host.disk.node[:8]})")
+        kind = self.kinds.text(host)
+        self._tell(f"d{host.place} starts as {host.name} ({host.disk.node[:8]}), a {kind}")
 
     async def _stop(self, host):
         if host.node is not None:
             self._tell(f"d{host.place} is stopped")
-            await self.world.stop(host)
+            await (self._loops[host].stop() if host in self._loops else self.world.stop(host))
             self._backups.setdefault(host, self._backup(host))
 
     def _backup(self, host):
@@ -157,7 +182,13 @@ class Fleet:
         place = len(self.world.hosts)
         if place < DEVICES_MAX:
             step_s = self.rng.uniform(0.5, 1.5) * CYCLE_S / CYCLE_STEPS
-            self._start(self.world.add_host(f"pi{place % self._name_count}", step_s))
+            host = self.world.add_host(f"pi{place % self._name_count}", step_s)
+            kind = self.kinds.of[place]
+            if kind in LOOPS:
+                self._loops[host] = LoopProgram(self.world, host, kind, CONFIG, self.log)
+            if self.kinds.has_nats and kind != RELAY:
+                host.site = f"site {place}"
+            await self._start(host)
 
     async def switch_off(self):
         for host in self._some(Presence.UP):
@@ -165,11 +196,11 @@ class Fleet:
 
     async def switch_on(self):
         for host in self._some(Presence.DOWN, Presence.PAUSED):
-            self._wake(host)
+            await self._wake(host)
 
-    def _wake(self, host):
+    async def _wake(self, host):
         if host.node is None:
-            self._start(host)
+            await self._start(host)
         else:
             self._tell(f"d{host.place} wakes")
             self.world.resume(host)
@@ -207,7 +238,7 @@ class Fleet:
         for host in hosts:
             if self.rng.random() < 0.7:
                 await asyncio.sleep(self.rng.uniform(0.1, 4))
-                self._start(host)
+                await self._start(host)
 
     # --- state directories -----------------------------------------------------------------------
 
@@ -226,8 +257,10 @@ class Fleet:
         for host in hosts:
             self._tell(f"d{host.place} gets a new state directory")
             self.world.wipe(host)
+            if host in self._loops:
+                self._loops[host].forget_file()
             self.checks.memory[host] = Memory()
-            self._start(host)
+            await self._start(host)
 
     async def put_back(self):
         """A device gets the backup from its first stop, and a new id as docs/operate.md says."""
@@ -237,10 +270,12 @@ class Fleet:
             has_run_since = (disk.node, disk.incarnation) != (host.disk.node, host.disk.incarnation)
             self._tell(f"d{host.place} gets its backup")
             self.world.restore(host, disk)
+            if host in self._loops:
+                self._loops[host].forget_file()
             if has_run_since:
                 self.world.forget_identity(host)
             self.checks.memory[host] = Memory(decisions)
-            self._start(host)
+            await self._start(host)
 
     # --- decisions -------------------------------------------------------------------------------
 
@@ -248,13 +283,13 @@ class Fleet:
         if len(self._hosts(Presence.UP)) == len(self.world.hosts):
             await self.switch_off()
         for host in self._some(Presence.UP):
-            if absent := self.checks.absent_ids(self._hosts(Presence.UP), describe(host.node)):
+            if absent := self.checks.absent_ids(self._hosts(Presence.UP), self.checks.status(host)):
                 await self._retire(host, pick(self.rng, absent))
 
     async def _retire(self, host, node):
         began = self.now
         try:
-            await retiring.retire(host.node, node[:8], is_study=False)
+            await self._command(host, "retiring", "retire", node[:8])
         except ConfigError as error:
             self._tell(f"d{host.place} does not retire {node[:8]}: {error}")
         else:
@@ -263,23 +298,42 @@ class Fleet:
 
     async def deny(self):
         for host in self._some(Presence.UP):
-            await self._rule_on(host, pick(self.rng, self.world.hosts).disk.node, retiring.deny)
+            other = pick(self.rng, self.world.hosts)
+            if not self._is_only_link(other):
+                await self._rule_on(host, other.disk.node, "deny")
+
+    def _is_only_link(self, host):
+        return self.kinds.has_nats and self.kinds.of[host.place] == RELAY
+
+    async def _command(self, host, name, verb, word):
+        """Ask the node, and the one that a new spec puts in its place before it has answered."""
+        with outside():
+            command = getattr(module(self.kinds.package(host), f"build.{name}"), verb)
+        if TABLE not in self.kinds.of:
+            return await command(host.node, word, is_study=False)
+        while True:
+            node = host.node
+            asking = self.world.loop.create_task(command(node, word, is_study=False))
+            while host.node is node and not asking.done():
+                await asyncio.wait([asking], timeout=LOOK_EVERY_S)
+            if not asking.cancel():
+                return asking.result()
 
     async def allow(self):
         for host in self._some(Presence.UP):
             if denied := sorted(self._denied()):
-                await self._rule_on(host, pick(self.rng, denied), retiring.allow)
+                await self._rule_on(host, pick(self.rng, denied), "allow")
 
     async def _rule_on(self, host, node, command):
         await asyncio.sleep(1)  # of two commands within a second, the one that allows wins
         began = self.now
         try:
-            await command(host.node, node[:8], is_study=False)
+            await self._command(host, "retiring", command, node[:8])
         except ConfigError as error:
-            self._tell(f"d{host.place} refuses to {command.__name__} {node[:8]}: {error}")
+            self._tell(f"d{host.place} refuses to {command} {node[:8]}: {error}")
         else:
-            self._tell(f"d{host.place} was told at {began:.1f} s to {command.__name__} {node[:8]}")
-            self.checks.on_ruling(host, Ruling("denied", node, command is retiring.deny, began))
+            self._tell(f"d{host.place} was told at {began:.1f} s to {command} {node[:8]}")
+            self.checks.on_ruling(host, Ruling("denied", node, command == "deny", began))
 
     def _denied(self):
         """Return the ids that any running node denies."""
@@ -301,7 +355,7 @@ class Fleet:
         self.checks.restoring = host
         self._tell(f"d{host.place} is told to restore '{choice}'")
         try:
-            await restoring.restore(host.node, choice, is_study=False)
+            await self._command(host, "restoring", "restore", choice)
         except ConfigError as error:
             self._tell(f"d{host.place} refuses: {error}")
         else:
@@ -314,10 +368,14 @@ class Fleet:
             await self._stop(host)
             if (saved := host.disk.load()) is not None:
                 choice = self._some_model(host)
-                with as_state_dir(host.disk, LAYOUT, CONFIG.swarm, EPOCH_S + self.now) as path:
-                    restore(path, choice)
-                self._on_restore(host, choice, host.disk.load().weights, saved)
-            self._start(host)
+                try:
+                    with as_state_dir(host.disk, CONFIG.swarm, EPOCH_S + self.now) as path:
+                        restore(path, choice)
+                except ConfigError as error:
+                    self._tell(f"d{host.place} refuses: {error}")
+                else:
+                    self._on_restore(host, choice, host.disk.load().weights, saved)
+            await self._start(host)
 
     def _some_model(self, host):
         listing = host.disk.listing()
@@ -335,8 +393,8 @@ class Fleet:
         """All is repaired, but some devices stay off or asleep."""
         self._mend_network()
         for host in self._hosts(Presence.DOWN, Presence.PAUSED):
-            if self.rng.random() < 0.35 or not self._hosts(Presence.UP):
-                self._wake(host)
+            if self.rng.random() < 0.35 or not self._hosts(Presence.UP) or self._is_only_link(host):
+                await self._wake(host)
         self._tell("calm")
         await self._meet()
         for _ in range(SETTLING_CYCLES):
@@ -357,6 +415,8 @@ class Fleet:
         def is_over():
             members = self._members()
             absent = self._hosts(Presence.DOWN, Presence.PAUSED)
+            if self.kinds.has_nats and not checks.have_heard(members, since):
+                return False
             return checks.have_met(members, since) and checks.have_missed(members, absent)
 
         with suppress(TimeoutError):
@@ -370,26 +430,27 @@ class Fleet:
         """In the end nobody is waited for, so that every export must cover all members."""
         members, told = self._members(), len(self.story)
         for host in members:
-            for node in self.checks.absent_ids(members, describe(host.node)):
+            for node in self.checks.absent_ids(members, self.checks.status(host)):
                 if node in host.node.keeper.shared.record.known:
                     await self._retire(host, node)
         if len(self.story) > told:
             await self.calm()
 
 
-def play(seed):
-    return Fleet(seed).play(plan_of(seed))
+def play(seed, kinds=None):
+    return Fleet(seed, kinds or kinds_of(seed)).play(plan_of(seed))
 
 
-def play_shrunk(seed):
+def play_shrunk(seed, kinds=None):
     """Leave out each action without which the seed still fails; that takes a run for each."""
-    plan, fleet = plan_of(seed), Fleet(seed)
+    kinds = kinds or kinds_of(seed)
+    plan, fleet = plan_of(seed), Fleet(seed, kinds)
     result = fleet.play(plan)
     if not result.failures:
         return result
     plan = plan[: fleet.actions_begun]
     for action in reversed(plan):
         shorter = [one for one in plan if one != action]
-        if (found := Fleet(seed).play(shorter)).failures:
+        if (found := Fleet(seed, kinds).play(shorter)).failures:
             plan, result = shorter, found
     return result

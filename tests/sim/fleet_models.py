@@ -10,6 +10,7 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.ports import Evaluation, Learner, Update
 
 UPDATES_MAX = 2048
+CYCLE_S, CYCLE_STEPS = 1.0, 100
 DEVICES_MAX = 7
 COMMON_CLASS = DEVICES_MAX
 """Every device has rows of this class, and of the one with its own number."""
@@ -86,7 +87,8 @@ class Tracer(Learner):
     def step(self, weights, steps, momentum):
         delta = np.zeros(UPDATES_MAX, np.float32)
         delta[self._log.add(self._host, weights)] = 1.0
-        return Update(delta, steps, 1.0, 0.01)
+        # a private cycle is one step, and would look untrained for all of a story
+        return Update(delta, CYCLE_STEPS if self.budget else steps, 1.0, 0.01)
 
     def evaluate(self, weights):
         count = np.count_nonzero(weights)

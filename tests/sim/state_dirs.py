@@ -13,7 +13,7 @@ from p2pfl.sim.isolation import outside
 
 
 @contextmanager
-def as_state_dir(disk, layout, swarm, unix_s):
+def as_state_dir(disk, swarm, unix_s):
     """Yield a directory with the disk's models, and take back those that it then holds."""
     with (
         outside(),
@@ -22,18 +22,21 @@ def as_state_dir(disk, layout, swarm, unix_s):
         patch("os.fsync"),  # the files are read back at once
     ):
         path = Path(folder)
-        checkpoints = Checkpoints(
-            path, layout, swarm=swarm, node=disk.node, incarnation=disk.incarnation
-        )
-        files = ModelDirectory(path, checkpoints)
+        layouts = {}
+
+        def files(layout):
+            layouts[layout.digest] = layout
+            about = {"swarm": swarm, "node": disk.node, "incarnation": disk.incarnation}
+            return ModelDirectory(path, Checkpoints(path, layout, **about))
+
         if (saved := disk.load()) is not None:
-            files.save(saved)
+            files(disk.checkpoint().layout).save(saved)
         for model in disk.models.values():
-            files.write(model.saved, model.reason)
+            files(model.layout).write(model.saved, model.reason)
         yield path
         disk.models = {}
         for listed in list_models(path).models:
-            saved = read(Path(listed.path)).saved
+            saved, layout = read(Path(listed.path)).saved, layouts[listed.layout]
             if listed.reason == LATEST:
                 disk.save(saved, layout)
             else:

@@ -11,6 +11,7 @@ from p2pfl.results.replacements import Replacements
 from p2pfl.results.rules import namesakes
 from p2pfl.results.spreading import Spreading
 from tests.sim import fleet_fuzz
+from tests.sim.fleet_kinds import Kinds
 from tests.sim.fuzz import report
 from tests.tiers import extended_case
 
@@ -38,7 +39,7 @@ def _quiet():
 
 @pytest.mark.parametrize("seed", FOUND)
 def test_seeds_that_have_found_a_fault_pass(seed):
-    result = fleet_fuzz.play(seed)
+    result = fleet_fuzz.play(seed, Kinds())
     assert not result.failures, report("fleets", seed, result)
 
 
@@ -62,13 +63,13 @@ PLANTED = {
 def test_a_planted_fault_is_found(failure, monkeypatch):
     seed, *planted = PLANTED[failure]
     monkeypatch.setattr(*planted)
-    assert failure in " ".join(fleet_fuzz.play(seed).failures)
+    assert failure in " ".join(fleet_fuzz.play(seed, Kinds()).failures)
 
 
 @pytest.mark.extended
 def test_a_shrunk_story_is_shorter_and_still_fails(monkeypatch):
     seed, *planted = PLANTED["does not keep the class"]
     monkeypatch.setattr(*planted)
-    whole, shrunk = fleet_fuzz.play(seed), fleet_fuzz.play_shrunk(seed)
+    whole, shrunk = fleet_fuzz.play(seed, Kinds()), fleet_fuzz.play_shrunk(seed, Kinds())
     assert shrunk.failures
     assert len(shrunk.story) < len(whole.story)

@@ -1,0 +1,82 @@
+"""The node of the last release, from this repository's history, to run beside today's.
+
+Its package gets another name. It shares with today's what crosses the ports of a simulated node:
+messages, checkpoints, settings and errors. All that decides is its own.
+"""
+
+import importlib
+import importlib.util
+import io
+import re
+import subprocess
+import sys
+import tarfile
+from functools import cache
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+
+COMMIT = "d3b12305"
+"""Release 0.16.0."""
+TODAY, LAST = "p2pfl", "p2pfl_last"
+_SHARED = re.compile(
+    r"(compat|config|errors|ports|support|lan|learning|dashboard|sim"
+    r"|core\.(codecs|cycle\.cues|events|exchange\.mixing|parameters|results|wire))(\.|$)"
+)
+
+
+@cache
+def _sources():
+    command = ["git", "-C", Path(__file__).parents[2], "archive", COMMIT, TODAY]
+    try:
+        archive = subprocess.run(command, capture_output=True, check=True).stdout
+    except (OSError, subprocess.CalledProcessError):
+        return {}
+    with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+        names = [name for name in files.getnames() if name.endswith(".py")]
+        return {name: files.extractfile(name).read().decode() for name in names}
+
+
+def is_available():
+    """Whether git and the commit are there; if so, `module` can then import it."""
+    if _sources() and _Importer not in sys.meta_path:
+        sys.meta_path.insert(0, _Importer)
+    return bool(_sources())
+
+
+def module(package, name):
+    return importlib.import_module(f"{package}.{name}")
+
+
+class _Importer:
+    @classmethod
+    def find_spec(cls, name, path=None, target=None):
+        package, _, inner = name.partition(".")
+        if package != LAST:
+            return None
+        stem = "/".join([TODAY, *filter(None, inner.split("."))])
+        for file in (f"{stem}/__init__.py", f"{stem}.py"):
+            if file in _sources():
+                return ModuleSpec(name, cls, origin=file, is_package=file != f"{stem}.py")
+        return None
+
+    @staticmethod
+    def create_module(spec):
+        return None
+
+    @staticmethod
+    def exec_module(made):
+        inner, file = made.__name__.partition(".")[2], made.__spec__.origin
+        if _SHARED.match(inner):
+            sys.modules[made.__name__] = module(TODAY, inner)
+            return
+        source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
+        exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
+
+
+def _renamed(found):
+    """Rename the package in an import, and in a text that names a module."""
+    inner = found.string[found.end() :]
+    is_text = found[1] == '"' and inner[0] == " "
+    return (
+        found[0] if is_text or _SHARED.match(re.match(r"[\w.]*", inner[1:])[0]) else found[1] + LAST
+    )
