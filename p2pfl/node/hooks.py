@@ -13,7 +13,6 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.node_state import Denial, KnownMember
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.peers.rpc import WeightsRider
 from p2pfl.ports import Evaluation, State
 
 
@@ -33,13 +32,7 @@ class Service(Protocol):
 
 
 class Run(Service, Protocol):
-    """Gives the gossip of some sites a beginning and an end.
-
-    Attributes:
-        rider: travels with the node's weights.
-    """
-
-    rider: WeightsRider
+    """Gives the gossip of some sites a beginning and an end."""
 
     def is_early(self) -> bool:
         """Return whether its sites have yet to meet, so that cycles do not count for the end."""

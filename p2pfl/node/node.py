@@ -555,7 +555,9 @@ class Node:
         self.state.before_replacement.append(self.restoring.before_replacement)
         self.state.is_stranger = self.restoring.origins.is_stranger
         if self.restoring.capabilities:
-            self.rpc.origin_rider = self.restoring.origins
+            origins = self.restoring.origins
+            self.rpc.weights_riders.append(origins)
+            self.rpc.shuns, self.rpc.puts_off = origins.shuns, origins.puts_off
             self.rpc.announced |= self.restoring.capabilities
 
     def _build_task_by_epochs(self, queued_s: Clock) -> None:
@@ -587,7 +589,8 @@ class Node:
     def _attach(self, run: features.SealedRun) -> None:
         self.current_run, self.sealer = run, run.sealer
         self.has_sealer.set()
-        self.rpc.attach(run.rider, run.keeps_apart)
+        self.rpc.weights_riders.append(run.credit)
+        self.rpc.on_outcome, self.rpc.is_of_other_run = run.credit.on_exchange, run.keeps_apart
         self.documents.activate()
 
     def _build_what_calls_the_mode(self) -> None:

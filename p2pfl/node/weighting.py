@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.exchange.shares import POWERS, Rule, Stake, intended_shares
-from p2pfl.core.wire.messages import Packet
+from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
 
@@ -29,7 +29,7 @@ class WeightingRider:
         self._due = -math.inf
         self._told: set[str] = set()
 
-    def extensions_for(self, peer: str) -> Mapping[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
         """See `StatedRules.extensions_for`."""
         return self._node.masses.rules.extensions_for(peer, self._node.learner.samples)
 

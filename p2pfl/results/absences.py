@@ -27,7 +27,7 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.seal import Name, pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.fields import count_to, many, packed, parsed, real
-from p2pfl.core.wire.messages import Count, NodeId, Packet
+from p2pfl.core.wire.messages import Body, Count, NodeId, Packet
 from p2pfl.errors import WireError
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
@@ -88,7 +88,7 @@ class Absences:
         self._protected: set[str] = set()
         self._logged: set[str] = set()
 
-    def extensions_for(self, peer: str) -> Mapping[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
         """Tell what has changed, and repeat it now and then in case that was lost."""
         node, record, now = self._node, self._record, self._node.clock()
         found: dict[str, bytes] = {}

@@ -27,7 +27,7 @@ _WITH_WEIGHTS = (Exchange, Flow, ModelReply, CatchUp, Model)
 
 
 class Credit:
-    """The `rpc.WeightsRider` of a node that seals.
+    """The `Rider` of a node that seals.
 
     Args:
         me, name: this node's.
@@ -86,9 +86,11 @@ class Credit:
                 self._names[key] = node, name
         return dict(self._names.get(key, (key, key)) for key in sorted(keys))
 
-    def extensions(self, peer: str, body: Body) -> dict[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Return what a packet to a member with this body is to carry."""
-        if not isinstance(body, _WITH_WEIGHTS):
+        if not (
+            isinstance(body, _WITH_WEIGHTS) and self._peers.supports(peer, Capability.TRAINERS)
+        ):
             return {}
         keys = self.keys()
         if isinstance(body, Flow):  # a lost one is sent again, and is of the weights of that time

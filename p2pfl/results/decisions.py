@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Packet
+from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.results.rules.members import DENIED_EXTENSION, RETIRED_EXTENSION
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class Decisions:
         if self._record.denials:
             await self.denying.save_news()
 
-    def extensions_for(self, peer: str) -> dict[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Tell a member the decisions that it may lack."""
         found: dict[str, bytes] = {}
         if self._record.retirements:

@@ -47,7 +47,7 @@ _OFFERS_KEPT = 32
 
 
 class Origins:
-    """The `rpc.OriginRider` of a node in gossip.
+    """The `Rider` of a node in gossip.
 
     Args:
         saved: describes the checkpoint that the node starts from.
@@ -94,7 +94,7 @@ class Origins:
 
     # --- sending ----------------------------------------------------------------------------------
 
-    def extensions(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Return what a packet to a member with this body is to carry, and note a flow."""
         if not self._is_gossiping() or not self._is_due(peer, body, request):
             return {}

@@ -11,7 +11,6 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import CopyModel
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.peers.rpc import WeightsRider
 from p2pfl.node.work import Serial, Spawn
 from p2pfl.ports import Checkpoint
 from p2pfl.results.copies import Copies
@@ -54,7 +53,7 @@ class SealedRun:
             spawn=spawn,
             scratch=node.scratch,
         )
-        credit = Credit(
+        self.credit = Credit(
             me=node.id,
             name=printable(node.config.name),
             state=node.state,
@@ -80,7 +79,7 @@ class SealedRun:
             has_outgrown_seal=keeper.has_outgrown_seal,
             to_seal=keeper.to_seal,
             record=keeper.shared.record,
-            credit=credit,
+            credit=self.credit,
             differs=node.rpc.has_other_settings,
             callers=node.puller.callers,
             resumed_run=saved.provenance.joint_run,
@@ -91,7 +90,6 @@ class SealedRun:
         ).value
         self._node = node
         self.handlers: Handlers = {CopyModel: copies}
-        self.rider: WeightsRider = credit
 
     async def run(self) -> None:
         """Seal models until cancelled, or until the node may leave."""

@@ -29,7 +29,7 @@ _SPREAD_S, _POLL_S = 10.0, 0.1
 
 
 class Spreading(Generic[Decision]):
-    """The gossip of one table; it is a `Rider`. Only `enter` may change the table.
+    """The gossip of one table. Only `enter` may change the table.
 
     Args:
         capability: is announced by the peers that read `extension`.

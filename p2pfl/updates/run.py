@@ -24,7 +24,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.plan import Plan
 from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Packet, SharedUpdates, ShareUpdates
+from p2pfl.core.wire.messages import Body, Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import RunError
 from p2pfl.node.components import Components
 from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
@@ -286,7 +286,7 @@ class PlannedRun(SealedRun):
         is_member = peer in self.company.members or peer in self._node.incompatible.outdated
         return is_member or not self.bridge.is_mixing or super().keeps_apart(peer)
 
-    def extensions_for(self, peer: str) -> dict[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """See `Rider`."""
         return {}
 

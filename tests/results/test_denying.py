@@ -124,7 +124,7 @@ def test_an_earlier_release_is_named_and_is_sent_nothing_that_it_could_misread(c
         await asyncio.sleep(1)
         answer = await deny_at(a, "c")
         await asyncio.sleep(1)
-        return answer["unable"], a.node.keeper.decisions.extensions_for(b.node.id)
+        return answer["unable"], a.node.keeper.decisions.extensions_for(b.node.id, None, None)
 
     assert play(story) == (["b"], {})
     assert caplog.text.count("b follows no denials") == 1

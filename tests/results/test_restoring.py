@@ -70,8 +70,10 @@ def set_age(host, age):
 
 
 def as_release_0_15(host):
-    host.node.rpc.origin_rider = None
-    host.node.rpc.announced &= ~Capability.ORIGINS.value
+    rpc = host.node.rpc
+    rpc.weights_riders.remove(host.node.restoring.origins)
+    rpc.shuns = rpc.puts_off = lambda _: False
+    rpc.announced &= ~Capability.ORIGINS.value
 
 
 def steps(host):

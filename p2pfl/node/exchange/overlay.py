@@ -25,7 +25,7 @@ from p2pfl.core.membership.directory import EXTENSION, MAX_ENTRIES, Directory, E
 from p2pfl.core.membership.failure_detector import URGENT_PROBES
 from p2pfl.core.membership.members import ALIVE, DEAD
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Packet, Probe, Reason, Rumour
+from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Rumour
 from p2pfl.errors import WireError
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.peers.rpc import Rpc
@@ -266,7 +266,7 @@ class Overlay:
                 directory.add(Entry(peer, *version, is_leaving, packet.name, packet.address))
             self._replies = {peer: self._merge(peer, message)}
 
-    def extensions_for(self, peer: str) -> Mapping[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
         """Return the reply to the probe that was just read."""
         reply = self._replies.pop(peer, None)
         return {EXTENSION: reply} if reply else {}

@@ -393,7 +393,7 @@ class Responder:
         """Whether it is not settled yet how the two models stand to each other."""
         if self.state.reply_cache.find(packet.sender, request.seq) is not None:
             return False  # a duplicate gets the cached reply
-        return self.rpc.origin_rider is not None and self.rpc.origin_rider.puts_off(packet)
+        return self.rpc.puts_off(packet)
 
     def _pulled(self, request: Pull, of_teacher: bytes | None) -> tuple[Model, Mixing | None]:
         if of_teacher is None:

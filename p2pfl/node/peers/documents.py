@@ -25,7 +25,7 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Holding, Packet, Probe, Reason, Sync, Synced
+from p2pfl.core.wire.messages import Body, Holding, Packet, Probe, Reason, Sync, Synced
 from p2pfl.errors import WireError
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
@@ -174,7 +174,7 @@ class DocumentGossip:
             return Synced(digest)
         return self._message(Synced, theirs, sender)
 
-    def extensions_for(self, peer: str) -> dict[str, bytes]:
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Tell a member that cannot be called how often the documents here have changed."""
         if peer not in self.peers.reachability.outbound_only or not self.store:
             return {}

@@ -110,48 +110,12 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
 class Rider(Protocol):
     """Piggybacks on the packets between members."""
 
-    def extensions_for(self, peer: str) -> Mapping[str, bytes]:
-        """What a packet to this member is to carry."""
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
+        """Return what a packet to this member is to carry; `request` is what `body` answers."""
         ...
 
     def on_packet(self, packet: Packet) -> None:
         """Read a member's packet."""
-        ...
-
-
-class WeightsRider(Protocol):
-    """Piggybacks on the packets that carry weights, and learns what became of those."""
-
-    def extensions(self, peer: str, body: Body) -> Mapping[str, bytes]:
-        """Return what a packet to this member with this body is to carry."""
-        ...
-
-    def on_packet(self, packet: Packet) -> None:
-        """Read a member's packet."""
-        ...
-
-    def on_exchange(self, peer: str, role: str, outcome: str) -> None:
-        """Take the outcome of a finished exchange."""
-        ...
-
-
-class OriginRider(Protocol):
-    """Settles, before two models mix, whether a restore has put one of them first."""
-
-    def extensions(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
-        """Return what a packet to this member with this body is to carry."""
-        ...
-
-    def on_packet(self, packet: Packet) -> None:
-        """Read a member's packet; that may raise the generation of the node's model."""
-        ...
-
-    def puts_off(self, request: Packet) -> bool:
-        """Return whether an exchange that `on_packet` has read must be repeated later."""
-        ...
-
-    def shuns(self, peer: str) -> bool:
-        """Return whether the node must not take a member's model."""
         ...
 
 
@@ -188,6 +152,12 @@ class Rpc:
         me, incarnation: of this node.
         status: the status gossip; None if it is disabled.
         riders: components that are built later, and have an extension of their own.
+        weights_riders: those that describe a packet's weights. They ride even after an unanswered
+            request, and are read first, since an origin may change the age of the node's model.
+        on_outcome: takes the peer, the role and the outcome of each finished exchange.
+        shuns: returns whether the node must not take a member's model.
+        puts_off: returns whether an exchange whose riders were read must be repeated later.
+        is_of_other_run: returns whether a run keeps its weights from a member.
         announced: the capabilities that this node announces.
         settings: those of its peers' models.
     """
@@ -210,8 +180,10 @@ class Rpc:
     clock: Clock
     announced: int = ALL
     riders: list[Rider] = field(default_factory=list)
-    weights_rider: WeightsRider | None = None
-    origin_rider: OriginRider | None = None
+    weights_riders: list[Rider] = field(default_factory=list)
+    on_outcome: Callable[[str, str, str], None] = lambda peer, role, outcome: None
+    shuns: Callable[[str], bool] = lambda peer: False
+    puts_off: Callable[[Packet], bool] = lambda request: False
     is_of_other_run: Callable[[str], bool] | None = None
     settings: PeerSettings = field(init=False)
     _addresses: ContactBackoff = field(init=False)
@@ -235,10 +207,6 @@ class Rpc:
     def has_other_settings(self, peer: str) -> bool:
         """Whether a member's weights mean something else, although its layout is ours."""
         return self.settings.differs(peer) or peer in self.incompatible.outdated
-
-    def attach(self, rider: WeightsRider, is_of_other_run: Callable[[str], bool]) -> None:
-        """Let a run send its rider with all weights, and keep them from members of other runs."""
-        self.weights_rider, self.is_of_other_run = rider, is_of_other_run
 
     def packet(
         self,
@@ -312,22 +280,16 @@ class Rpc:
             if given:
                 found |= given
             for rider in self.riders:
-                found |= rider.extensions_for(to)
+                found |= rider.extensions_for(to, body, request)
         # also after an unanswered request, since weights must never arrive without these
         if isinstance(body, Flow):
             found |= pack_ratio(body.mass_ratio)
         has_time = self._tells_time and isinstance(body, _WITH_TIME)
         if has_time and self.peers.supports(to, Capability.ABSENCES):
             found |= self.state.staleness.time.extensions(to, self.state.age, self.clock())
-        if self.weights_rider is not None and self.peers.supports(to, Capability.TRAINERS):
-            found |= self.weights_rider.extensions(to, body)
-        if self.origin_rider is not None:
-            found |= self.origin_rider.extensions(to, body, request)
+        for rider in self.weights_riders:
+            found |= rider.extensions_for(to, body, request)
         return found
-
-    def shuns(self, peer: str) -> bool:
-        """See `OriginRider`."""
-        return self.origin_rider is not None and self.origin_rider.shuns(peer)
 
     def is_apart(self, peer: str) -> bool:
         """Return whether no weights may go to a member or come from it."""
@@ -366,8 +328,8 @@ class Rpc:
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
-        if self.origin_rider is not None:  # first, since what follows compares ages
-            self.origin_rider.on_packet(packet)
+        for rider in self.weights_riders:
+            rider.on_packet(packet)
         self.state.rule.on_packet(packet, now)
         if isinstance(packet.body, _WITH_TIME):
             time = self.state.staleness.time
@@ -377,8 +339,6 @@ class Rpc:
             self.state.new_data_age = told
         for rider in self.riders:
             rider.on_packet(packet)
-        if self.weights_rider is not None:
-            self.weights_rider.on_packet(packet)
         # exchanges cannot be left to a slow peer that cannot start them
         is_host = packet.sender in self.peers.reachability.hosts
         link.claimed_bandwidth = math.inf if is_host else packet.bandwidth or math.inf
@@ -403,8 +363,7 @@ class Rpc:
             self.trust.record_fault(peer, Reason.NORM)
         if self.status is not None:
             self.status.on_exchange(peer, received if role == "initiator" else sent)
-        if self.weights_rider is not None:
-            self.weights_rider.on_exchange(peer, role, mixed.outcome)
+        self.on_outcome(peer, role, mixed.outcome)
         self.recorder.exchange(peer, role, mixed, received=received, sent=sent, seconds=seconds)
 
     async def call(
