@@ -133,7 +133,7 @@ def prepare(
         ours = invitation.access(ours)
     denied: tuple[str, ...] = ()
     if config.deny:
-        from p2pfl.build.retiring import denied_ids
+        from p2pfl.build.deny_option import denied_ids
 
         denied = denied_ids(config.deny, _likely_state_path(config))
     check_options(config)

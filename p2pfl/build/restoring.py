@@ -6,12 +6,13 @@ import asyncio
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.build import costs
-from p2pfl.build.retiring import check_right, has_other_modes
 from p2pfl.core.results.listing import model_id
-from p2pfl.core.results.restoring import INITIAL
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import provenance_text
+from p2pfl.results.authority import Refusals, check_right, refusal
 from p2pfl.results.live_restore import LiveRestore
+from p2pfl.results.reach import wait_for_peers
+from p2pfl.results.rules.restoring import INITIAL
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
@@ -39,7 +40,7 @@ async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
         "replaced": model_id(replaced),
         "provenances": [provenance_text.encode(one) for one in (chosen, replaced)],
         "doubts": costs.of_beginning(node) if choice.lower() == INITIAL else [],
-        **await live.wait_for_peers(),
+        **await wait_for_peers(live.reach),
     }
 
 
@@ -56,22 +57,21 @@ def _check_mode(node: Node, *, is_anew: bool, is_study: bool) -> None:
     def fix(to_restore: str) -> str:
         return "give every node a new state directory" if is_anew else to_restore
 
-    if is_study or node.config.study:
-        raise ConfigError(
-            "no running site of a study replaces the model of all; "
-            + ("write a new study" if is_anew else "stop this one, restore, and start it again")
-        )
-    if node.config.fault_model == "byzantine":
-        raise ConfigError(
-            "in robust mode no node takes a single peer's model; "
-            + fix("stop them all, and restore on each")
-        )
-    is_gossip = node.keeper is not None and node.keeper.absences_in_gossip() is not None
-    if not is_gossip or has_other_modes(node):
-        raise ConfigError(
-            "members of this swarm run by epochs, in lockstep or in robust mode, where no running "
-            "node replaces the model; " + fix("stop this one, restore, and start it again")
-        )
+    at_rest = "stop this one, restore, and start it again"
+    in_run = (
+        "members of this swarm run by epochs, in lockstep or in robust mode, where no running "
+        f"node replaces the model; {fix(at_rest)}"
+    )
+    texts = Refusals(
+        study="no running site of a study replaces the model of all; "
+        + ("write a new study" if is_anew else at_rest),
+        robust="in robust mode no node takes a single peer's model; "
+        + fix("stop them all, and restore on each"),
+        own_run=in_run,
+        peers_run=in_run,
+    )
+    if text := refusal(node, texts, is_study=is_study):
+        raise ConfigError(text)
     if node.current_run is not None and node.current_run.has_ended():
         raise ConfigError(
             "this run has ended, so no site takes another model; start every site with --next-run, "

@@ -119,7 +119,7 @@ MOVED: dict[str, str] = {
     "p2pfl.node.results": "p2pfl.results",
     **_moved("core.results", "results.rules", "attendance candidates contributors ends"),
     **_moved("core.results", "results.rules", "ledger pace plateau roster score_watch sealing"),
-    **_moved("core.results", "results.rules", "statement trainers wording"),
+    **_moved("core.results", "results.rules", "restoring statement trainers wording"),
     **_moved("node.results", "results", "answers copies credit departure hosting run_status"),
     **_moved("node.results", "results", "sealer"),
     **_moved("node.training", "results", "keeper model_writer result_store shared_model"),

@@ -275,6 +275,12 @@ class NodeConfig(Frozen):
         return self.shares_stats and not (self.study or self.is_private or self._is_guarded)
 
     @property
+    def shares_decisions(self) -> bool:
+        """Whether retirements, denials and the origin of a model go to peers and come from them."""
+        # a robust node takes no peer's word, and the sites of a study have approved what is sent
+        return self.fault_model != "byzantine" and not self.study
+
+    @property
     def weighting(self) -> str:
         """The rule of weighting by data, as it is used."""
         return self.train.weighting if self._allows("weighting") else "equal"

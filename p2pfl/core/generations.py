@@ -14,8 +14,6 @@ _STEP_BITS = 36
 """Enough for ten years at 200 steps a second, and for 131,072 generations."""
 GENERATION_MAX = 2**17 - 1
 """The highest in which steps can be counted. Releases up to 0.15 can overshoot it by one."""
-_OLD_RELEASE_FACTOR = 16
-"""Nodes before 0.4 know no generations, and take over a model of ten times their age."""
 
 
 def generation_of(age: int) -> int:
@@ -33,16 +31,8 @@ def age_of(generation: int, steps: int) -> int:
     return generation << _STEP_BITS | steps
 
 
-def next_generation(generation: int, *, has_old_peers: bool) -> int:
-    """The generation whose model replaces those of this one, as far as the counter reaches.
-
-    Args:
-        has_old_peers: a member may run a release before 0.4.
-    """
-    for_old_peers = _OLD_RELEASE_FACTOR * generation
-    # half of the counter is kept for counting by ones, even if old peers then no longer follow
-    if has_old_peers and 0 < for_old_peers <= (GENERATION_MAX + 1) // 2:
-        return for_old_peers
+def next_generation(generation: int) -> int:
+    """The generation whose model replaces those of this one, as far as the counter reaches."""
     return min(generation + 1, GENERATION_MAX)
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.exchange.step_counts import BREAK_S, StepCounts
 from p2pfl.core.results.node_state import KnownMember
-from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.capabilities import COMMON_END, EARLIER_EPOCHS
 from p2pfl.node import weighting
 
 if TYPE_CHECKING:
@@ -26,14 +26,8 @@ _TOO_LITTLE = 0.25
 """A member that counts under this part of its intended share is warned of."""
 _WINDOW_S = 15.0
 """It must do so in two windows of this length in a row."""
-_COMMON_END = (
-    Capability.UPDATES
-    | Capability.UPDATES_WITH_ALL_ROWS
-    | Capability.SPARSE_UPDATES
-    | Capability.PLANS
-    | Capability.LOCKSTEP
-)
-"""A trainer with one of these is in a run by epochs or a lockstep, which sets its steps."""
+_SET_STEPS = COMMON_END | EARLIER_EPOCHS
+"""The run of such a trainer sets its steps."""
 
 
 class _Speed(NamedTuple):
@@ -184,7 +178,7 @@ class Speeds:
         return [
             peer
             for peer in node.rpc.mixing(tuple(node.peers.trainers()))
-            if peer not in idle and not node.peers.supports(peer, _COMMON_END)
+            if peer not in idle and not node.peers.supports(peer, _SET_STEPS)
         ]
 
     def _has_like_data(self, member: str, others: list[str]) -> bool:

@@ -27,7 +27,7 @@ class Decisions:
     """
 
     def __init__(self, node: Components, shared: SharedModel) -> None:
-        self.heeds_peers = not node.config.study and node.config.fault_model != "byzantine"
+        self.heeds_peers = node.config.shares_decisions
         self._node = node
         self._shared = shared
         self._record = shared.record

@@ -6,7 +6,6 @@ no message: they take the model over by its generation, as after a restore at a 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
@@ -14,16 +13,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
-from p2pfl.core.results.restoring import INITIAL, private_choice, restored_age
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import MODEL, Checkpoint, State, StoredModel
+from p2pfl.results.reach import Reach, reach
 from p2pfl.results.restoring import Restoring
+from p2pfl.results.rules.restoring import INITIAL, private_choice, restored_age
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
-
-_SPREAD_S, _POLL_S = 10.0, 0.1
 
 
 class Restored(NamedTuple):
@@ -77,8 +75,7 @@ class LiveRestore:
         if node.learner.has_private and not node.learner.is_loop:
             await self._restoring.serial(self._restore_private, chosen.learner)
         origins = self._restoring.origins
-        has_old_peers = bool(origins.old_peers)
-        age = restored_age(chosen.age, self._highest_generation(), has_old_peers=has_old_peers)
+        age = restored_age(chosen.age, origins.old_peers.above(self._highest_generation()))
         origins.own = origins.own.restored(node.id, self._keeper.results.today(), is_anew=is_anew)
         state.replace_model(chosen.weights.copy(), age, Cause.RESTORE)
         if node.current_run is not None:
@@ -154,29 +151,7 @@ class LiveRestore:
         private = {name: array for name, array in kept.items() if name.startswith(MODEL)}
         learner.restore({**learner.state_without_moments(), **private})
 
-    async def wait_for_peers(self) -> dict[str, list[str]]:
-        """Wait a while for the members to take the model over; return `reach`."""
-        for _ in range(round(_SPREAD_S / _POLL_S)):
-            if not self.reach()["pending"]:
-                break
-            await asyncio.sleep(_POLL_S)
-        return self.reach()
-
-    def reach(self) -> dict[str, list[str]]:
-        """Sort the names of the present members by what is known here of their models.
-
-        Returns:
-            "told" have this node's generation, and "pending" not yet. "indirect" ones cannot be
-            asked from here.
-        """
-        peers, own = self._node.peers, generation_of(self._state.age)
-        found: dict[str, list[str]] = {"told": [], "pending": [], "indirect": []}
-        for member in sorted(set(peers.present()) - {self._node.id}):
-            if member in peers.reachability.indirect:
-                kind = "indirect"
-            elif self._restoring.origins.generations.get(member) == own:
-                kind = "told"
-            else:
-                kind = "pending"
-            found[kind].append(peers.peer(member).name)
-        return found
+    def reach(self) -> Reach:
+        """Sort the present members by whether they are known to have this node's generation."""
+        known, own = self._restoring.origins.generations, generation_of(self._state.age)
+        return reach(self._node, lambda member: known.get(member) == own, None)

@@ -3,9 +3,7 @@
 The extension `origin` is read before the weights of its packet are. After any restore it goes with
 all weights. Before, it goes to a peer only until that has stated the same, and has answered an
 exchange that carried it. A peer takes weights without an origin for those of the last one it read.
-
-A release up to 0.15 states no origin. Its model is a stranger's only if none of the other
-`trainers` that it names has trained this node's.
+A release up to 0.15 states none; see `rules/older_releases.py`.
 """
 
 from __future__ import annotations
@@ -27,10 +25,10 @@ from p2pfl.core.results.origin import (
     unpack_origin,
 )
 from p2pfl.core.results.provenance import Provenance
-from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.capabilities import COMMON_END, Capability
 from p2pfl.core.wire.messages import Ack, Body, CatchUp, Exchange, Flow, Model, Packet
 from p2pfl.errors import WireError
-from p2pfl.results.rules.trainers import TRAINERS_EXTENSION, key_of, unpack_keys
+from p2pfl.results.rules.older_releases import OldPeers, origin_by_trainers, will_name_trainers
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
@@ -41,8 +39,6 @@ log = logging.getLogger(__name__)
 _EXTENSION = "origin"
 _WITH_MODEL = Exchange, CatchUp, Model
 """The messages whose weights can replace a model."""
-_KNOWS_GENERATIONS = Capability.SPEC_2
-"""Every node announces it since release 0.4, which has brought the generations."""
 _OFFERS_KEPT = 32
 
 
@@ -58,7 +54,6 @@ class Origins:
 
     Attributes:
         own: the origin of the node's model.
-        old_peers: the ids of the members that were last heard with a release before 0.4.
         generations: by id, that of each peer's model when it last stated its age.
     """
 
@@ -77,7 +72,7 @@ class Origins:
         # a program has restored a model by giving the checkpoint a higher age
         if generation_of(node.state.age) > generation_of(saved.age):
             self.own = replace(self.own, is_dated=False)
-        self.old_peers = dict.fromkeys(saved.node_state.old_peers)
+        self.old_peers = OldPeers(saved, node.config.limits.max_peers)
         self.generations: dict[str, int] = {}
         self._node = node
         self._state = node.state
@@ -130,10 +125,7 @@ class Origins:
     def on_packet(self, packet: Packet) -> None:
         """Read a member's packet, before its weights are used."""
         peer, age = packet.sender, getattr(packet.body, "age", 0)
-        if packet.capabilities & _KNOWS_GENERATIONS:
-            self.old_peers.pop(peer, None)
-        else:
-            put_bounded(self.old_peers, peer, None, self._limit)
+        self.old_peers.on_packet(packet)
         if age:
             put_bounded(self.generations, peer, generation_of(age), self._limit)
         if isinstance(packet.body, Flow) and peer in self._sent:
@@ -164,15 +156,10 @@ class Origins:
             self._adopt(self.own.merged(theirs), is_same_model=True)
 
     def _on_older_release(self, packet: Packet, age: int) -> None:
-        trainers = unpack_keys(packet.extensions.get(TRAINERS_EXTENSION, b""))
         run = self._node.current_run
         known = [*self.own.founders, *(run.trained_by() if run else ())]
-        # such a member follows any restored model, and has then trained the stranger's too
-        telling = trainers - {key_of(packet.sender)} or trainers
-        found = relation(Origin.of_trainers(known, age), Origin.of_trainers(telling, age))
-        found = found if found is Relation.STRANGER else Relation.UNKNOWN
+        theirs, found = origin_by_trainers(packet, age, known)
         if self._take_side(packet, generation_of(age), found):
-            theirs = Origin.of_trainers(trainers or [packet.sender], age).bounded()
             put_bounded(self._offers, age, self._as_successor(theirs, found), _OFFERS_KEPT)
 
     def _take_side(self, packet: Packet, generation: int, found: Relation) -> bool:
@@ -186,7 +173,7 @@ class Origins:
         if self._node.rpc.is_apart(peer):  # an ended run, above all, must keep its generation
             return False
         age = self._state.age
-        needed = generation_beside(age, generation, found, has_old_peers=bool(self.old_peers))
+        needed = generation_beside(age, generation, found, self.old_peers.above(generation))
         if needed > generation_of(age):
             self._raise_generation(needed)
         return True
@@ -225,10 +212,8 @@ class Origins:
         # A sender that has not heard this node yet leaves out what its model is judged by.
         if request.capabilities & Capability.ORIGINS:
             # the members of a run by epochs state none, and mix with their guests
-            return not request.capabilities & Capability.UPDATES
-        both_name_trainers = request.capabilities & self._node.rpc.announced & Capability.TRAINERS
-        is_unnamed = both_name_trainers and TRAINERS_EXTENSION not in request.extensions
-        return bool(is_unnamed) and generation > own
+            return not request.capabilities & COMMON_END
+        return generation > own and will_name_trainers(request, self._node.rpc.announced)
 
     # --- changes of the own model -----------------------------------------------------------------
 

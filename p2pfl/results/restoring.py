@@ -81,9 +81,7 @@ class Restoring:
             raise_generation=self._raise_generation,
             on_anew=keeper.best.begin_anew,
         )
-        # a robust node takes no peer's word, and the sites of a study have approved what is sent
-        tells_origin = node.config.fault_model != "byzantine" and not node.config.study
-        self.capabilities: int = Capability.ORIGINS.value if tells_origin else 0
+        self.capabilities: int = Capability.ORIGINS.value if node.config.shares_decisions else 0
 
     @property
     def origin(self) -> Origin:
@@ -111,8 +109,7 @@ class Restoring:
         """Add to a checkpoint's description what a later restore must know."""
         if not self.capabilities:  # this node has not followed it, so it would be out of date
             return of_model
-        with_origin = replace(of_model, origin=self.origin)
-        return with_origin.with_node_state(old_peers=tuple(self.origins.old_peers))
+        return self.origins.old_peers.saved_in(replace(of_model, origin=self.origin))
 
     def before_replacement(self, age: int, cause: Cause) -> None:
         """Look at the model a last time, before weights of this age replace it."""

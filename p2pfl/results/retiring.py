@@ -17,6 +17,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError
+from p2pfl.results.reach import wait_for_peers
 from p2pfl.results.rules.decisions import is_in_force, next_version
 from p2pfl.results.rules.members import RETIRED_EXTENSION
 from p2pfl.results.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
@@ -97,6 +98,6 @@ class Retiring:
                 f"cannot be retired; restart each node with --deny {member[:8]}"
             )
         self._shared.observe()
-        await self.spreading.wait_for_peers()
+        await wait_for_peers(self.spreading.reach)
         if not is_in_force(self._retirements.get(member)):  # a peer still hears from it
             raise is_live

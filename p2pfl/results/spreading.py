@@ -6,17 +6,17 @@ has some entries, in turn. A swarm whose table is empty sends nothing.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Generic
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.results.seal import pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
+from p2pfl.results.reach import Reach, reach
 from p2pfl.results.rules.decisions import Decision, is_in_force, merge
 
 if TYPE_CHECKING:
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 TOLD_MAX = 8
 """So many entries fit into any header."""
 DIGEST_BYTES = 8
-_SPREAD_S, _POLL_S = 10.0, 0.1
 
 
 class Spreading(Generic[Decision]):
@@ -104,30 +103,7 @@ class Spreading(Generic[Decision]):
             self._known_digest = blake2b(b"".join(packed), digest_size=DIGEST_BYTES).digest()
         return self._known_digest
 
-    async def wait_for_peers(self) -> None:
-        """Wait for a while, until the members that can be asked have the same table."""
-        for _ in range(round(_SPREAD_S / _POLL_S)):
-            if not self.reach()["pending"]:
-                return
-            await asyncio.sleep(_POLL_S)
-
-    def reach(self) -> dict[str, Any]:
-        """Sort the names of the present members by what is known here of their tables.
-
-        Returns:
-            "told" have the same, and "pending" not yet. The "unable" run an earlier release, or are
-            reached only through a node that does. "indirect" ones cannot be asked from here.
-        """
-        peers = self._node.peers
-        found: dict[str, Any] = {"told": [], "pending": [], "unable": [], "indirect": []}
-        for member in sorted(set(peers.present()) - {self._node.id}):
-            indirect = peers.reachability.indirect.get(member)
-            link = indirect.via if indirect else member
-            if peers.was_heard(link) and not peers.supports(link, self._capability):
-                kind = "unable"
-            elif indirect:
-                kind = "indirect"
-            else:
-                kind = "told" if self._digest_of_peer.get(member) == self._digest else "pending"
-            found[kind].append(peers.peer(member).name)
-        return found
+    def reach(self) -> Reach:
+        """Sort the present members by whether they are known to have the same table."""
+        digests = self._digest_of_peer
+        return reach(self._node, lambda one: digests.get(one) == self._digest, self._capability)

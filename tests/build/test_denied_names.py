@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfl.build import retiring
+from p2pfl.build import deny_option
 from p2pfl.core.results.node_state import KnownMember
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError
@@ -20,8 +20,8 @@ def test_a_denied_name_does_not_pass_to_a_successor_nor_stop_the_start(
         latest = SimpleNamespace(
             provenance=Provenance(0, 0).with_node_state(members=members, excluded=excluded)
         )
-        monkeypatch.setattr(retiring, "list_models", lambda _: SimpleNamespace(latest=latest))
-        return retiring.denied_ids([word], tmp_path)
+        monkeypatch.setattr(deny_option, "list_models", lambda _: SimpleNamespace(latest=latest))
+        return deny_option.denied_ids([word], tmp_path)
 
     assert denied("pi", OLD) == (OLD,)
     assert "--deny pi is taken as node 11111111" in caplog.text

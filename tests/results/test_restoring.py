@@ -13,10 +13,10 @@ from p2pfl.cli.models import describe_provenance
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange.replacement import Cause
 from p2pfl.core.generations import age_of, generation_of, steps_of
-from p2pfl.core.results.restoring import restored_provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError, LearnerError
+from p2pfl.results.rules.restoring import restored_provenance
 from p2pfl.sim.world import World
 from tests.results.test_absences import MODEL, X, Y, learner_of
 from tests.results.test_absences import play as play_with_classes

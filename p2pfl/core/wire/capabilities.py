@@ -67,6 +67,11 @@ class Capability(IntFlag):
     """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 
 
+COMMON_END = Capability.UPDATES | Capability.LOCKSTEP
+"""A trainer with one of these does not gossip: it is in a run by epochs, or in a lockstep."""
+EARLIER_EPOCHS = Capability.PLANS | Capability.SPARSE_UPDATES | Capability.UPDATES_WITH_ALL_ROWS
+"""As `Capability.UPDATES`, from the releases 0.9 to 0.11."""
+
 _OF_SOME = (
     Capability.TRAINERS
     | Capability.TRAINERS_OF_RUN
@@ -80,11 +85,8 @@ _OF_SOME = (
     | Capability.DENIALS
     | Capability.ROBUST
     | Capability.SEALS
-    | Capability.PLANS
-    | Capability.SPARSE_UPDATES
-    | Capability.UPDATES_WITH_ALL_ROWS
-    | Capability.UPDATES
-    | Capability.LOCKSTEP
+    | EARLIER_EPOCHS
+    | COMMON_END
 )
 ALL = sum(Capability) - _OF_SOME.value
 """The capabilities of every node of this release."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.core.generations import GENERATION_MAX, age_of, next_generation
+from p2pfl.core.generations import GENERATION_MAX, age_of
 from p2pfl.core.results.origin import (
     FOUNDERS_MAX,
     Origin,
@@ -66,14 +66,7 @@ def test_a_restore_by_an_older_release_is_judged_by_its_generation_until_a_versi
     ],
 )
 def test_the_generation_of_a_model_of_the_second(found, theirs, needed):
-    assert generation_beside(age_of(2, 50), theirs, found, has_old_peers=False) == needed
-
-
-def test_releases_before_0_4_cannot_use_up_the_counter():
-    generations = [0]
-    for _ in range(7):
-        generations.append(next_generation(generations[-1], has_old_peers=True))
-    assert generations == [0, 1, 16, 256, 4096, 65536, 65537, 65538]
+    assert generation_beside(age_of(2, 50), theirs, found, theirs + 1) == needed
 
 
 def test_the_origin_of_a_large_swarm_fits_a_packet():

@@ -4,20 +4,20 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pfl.core.generations import age_of, generation_of, next_generation, steps_of
+from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.results.listing import Listing
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
+from p2pfl.results.rules.older_releases import above_at_stopped_node
 
 INITIAL = "initial"
 """Stands for the name of a model, where a swarm is to begin anew."""
 
 
-def restored_age(chosen_age: int, generation: int, *, has_old_peers: bool) -> int:
-    """Return the age under which a model replaces all that have up to this generation."""
-    steps = max(steps_of(chosen_age), 1)  # no node takes a model of no steps
-    return age_of(next_generation(generation, has_old_peers=has_old_peers), steps)
+def restored_age(chosen_age: int, generation: int) -> int:
+    """Return the age that a model gets when it is restored under this generation."""
+    return age_of(generation, max(steps_of(chosen_age), 1))  # no node takes a model of no steps
 
 
 def is_untrained(age: int) -> bool:
@@ -36,10 +36,7 @@ def restored_provenance(
     """
     before = own or chosen
     generation = max(generation_of(model.provenance.age) for model in listing.models)
-    has_old_peers = bool(before.node_state.old_peers)
-    if before.origin is None:  # such a checkpoint does not say which releases its peers have
-        has_old_peers = not _have_all_sealed(listing)
-    age = restored_age(chosen.age, generation, has_old_peers=has_old_peers)
+    age = restored_age(chosen.age, above_at_stopped_node(generation, before, listing))
     baseline = own.node_state.baseline if own else None
     node_state = replace(
         before.node_state,
@@ -60,15 +57,6 @@ def restored_provenance(
         origin=before.origin_at(node).restored(node, now),
         node_state=node_state,
     )
-
-
-def _have_all_sealed(listing: Listing) -> bool:
-    """Whether all who trained the latest model have signed a seal, and so know generations."""
-    sealed = listing.sealed.provenance.sealed if listing.sealed else None
-    seal = sealed.seal if sealed else None
-    signers = {receipt.node for receipt in seal.receipts} if seal else set()
-    trainers = listing.latest.provenance.contributors if listing.latest else {}
-    return bool(signers) and signers >= trainers.keys()
 
 
 def private_choice(choice: str) -> ConfigError:

@@ -1,0 +1,61 @@
+"""Whether a running node may take an operator's decision for its swarm, and what to do if not."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from p2pfl.core.wire.capabilities import COMMON_END, Capability
+from p2pfl.errors import ConfigError
+from p2pfl.node.node import Node
+from p2pfl.support.text import one_line
+
+
+class Refusals(NamedTuple):
+    """What a command says in each mode that shares no decisions; an empty text refuses nothing.
+
+    Attributes:
+        own_run: the node is in a run by epochs or a lockstep.
+        peers_run: a member that trains is, or is in robust mode.
+    """
+
+    study: str
+    robust: str
+    own_run: str
+    peers_run: str
+
+
+def refusal(node: Node, texts: Refusals, *, is_study: bool) -> str:
+    """Return the text that applies to this node; empty if it may decide.
+
+    Args:
+        is_study: the node's invitation is to one, which is all that a study's relay knows.
+    """
+    if is_study or not node.config.shares_decisions:
+        return texts.study if is_study or node.config.study else texts.robust
+    if node.keeper is None or node.keeper.absences_in_gossip() is None:
+        return texts.own_run
+    peers, modes = node.peers, COMMON_END | Capability.ROBUST
+    return texts.peers_run if any(peers.supports(one, modes) for one in peers.trainers()) else ""
+
+
+def check_right(node: Node, verb: str, member: str = "") -> None:
+    """Leave decisions to the members that seal, if there are any, even while those are off.
+
+    Args:
+        verb, member: name the decision, and the id that it is about.
+
+    Raises:
+        ConfigError: this node may not decide.
+    """
+    if node.sealer is not None or node.keeper is None:
+        return
+    record, peers = node.keeper.shared.record, node.peers
+    sealing = {one for one in record.present | record.away if record.known[one].can_seal}
+    sealing |= {one for one in peers.trainers() if peers.supports(one, Capability.SEALS)}
+    sealing.discard(member)  # or the last of them could never be retired
+    if sealing:
+        _, name = min((one not in record.here, record.member(one).name) for one in sealing)
+        raise ConfigError(
+            f"this node takes no part in sealing, so it may neither finish nor {verb}; run the "
+            f"command at {one_line(name)}"
+        )
