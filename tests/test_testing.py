@@ -79,6 +79,61 @@ def test_faults_take_effect_and_can_be_healed(task: str) -> None:
     assert [mark.kind for mark in nodes.trace.marks] == ["kill", "pause", "partition", "start"]
 
 
+AVERAGING = {"name": "averaging", "size": 4}
+WHOLE = {"n1": 2, "n2": 2, "n3": 2}
+
+
+@pytest.mark.parametrize(
+    ("table", "event"),
+    [
+        ("faults", {"partition": [["n2"]]}),
+        ("faults", {"partition": 0.3, "until": 10}),  # its own end then finds nothing to repair
+        ("faults", {"hold": ["n2", ["n1", "n3"]]}),
+        ("faults", {"pause": "n2", "until": 600}),
+        ("faults", {"starve": "n2", "every_s": 600}),
+        ("churn", {"kill": "n2"}),
+        ("churn", {"kill": 1}),
+    ],
+)
+def test_heal_ends_a_planned_fault_as_the_stated_scenario_would(table, event) -> None:
+    nodes = Swarm(AVERAGING, 3, **{table: {"events": [{"at": 1, **event}]}})
+    nodes.run(8)
+    assert nodes.peers != WHOLE
+    nodes.heal()
+    nodes.run(12)
+    assert nodes.peers == WHOLE
+    assert not [text for text in nodes._warnings() if "heal" in text or " hit " in text]
+    assert nodes.trace.scenario.run().trace.marks == nodes.trace.marks
+
+
+def test_heal_leaves_later_events_and_a_changed_topology_and_may_follow_a_fault_at_once() -> None:
+    events = [{"at": 0.5, "topology": "ring"}, {"at": 2, "partition": [["n3"]]}]
+    nodes = Swarm(AVERAGING, 3, faults={"events": events})
+    nodes.run(1)
+    nodes.pause("n1")
+    nodes.heal()
+    nodes.run(9)
+    assert nodes.peers == {"n1": 1, "n2": 1, "n3": 0}
+    assert [mark.until for mark in nodes.trace.marks] == [None, 1, None]
+
+
+@pytest.mark.parametrize(
+    ("tables", "words"),
+    [
+        ({"churn": {"mode": "on-off"}}, 'the churn of mode "on-off"'),
+        ({"churn": {"events": [{"at": 0.5, "stop": "n2"}]}}, "the stop of n2"),
+        ({"network": {"links": [{"from": "n1", "to": "n2", "blocked": True}]}}, "the blocked"),
+    ],
+)
+def test_heal_names_what_it_cannot_end(tables, words, caplog) -> None:
+    nodes = Swarm(AVERAGING, 3, **tables)
+    nodes.run(1)
+    nodes.heal()
+    assert f"heal() cannot end {words}" in caplog.text
+    assert "n1" in nodes.sent_bytes
+    assert any(words in text for text in nodes._warnings())
+
+
 def test_the_same_seed_gives_the_same_and_sampling_changes_nothing(task: str) -> None:
     looked, other, again = Swarm(task, 3, seed=1), Swarm(task, 3, seed=2), Swarm(task, 3, seed=1)
     looked.run(1)

@@ -35,7 +35,7 @@ from p2pfl.product_loader import may_be_table
 from p2pfl.scenario.engine.dealing import Dealer, owners_at_start
 from p2pfl.scenario.spec.graphs import topology_text
 from p2pfl.scenario.spec.labels import read_labels, vertex_indices
-from p2pfl.scenario.spec.selectors import ByName, NameIndex
+from p2pfl.scenario.spec.selectors import ByName, NameIndex, is_reserved, resolve_names, unpadded
 
 log = logging.getLogger(__package__)
 
@@ -50,7 +50,8 @@ class LiveSwarm:
     """The nodes of the fixture `live_swarm`; they are called n1, n2, ..., or as in the topology.
 
     `nodes["n1"]` is the `RunningNode` of that node's latest start, and iterating gives those of the
-    nodes that are up.
+    nodes that are up. As for simulated nodes, n02 means n2, and the methods for several nodes also
+    take "n3-n5" and "all".
 
     Attributes:
         folder: holds each node's state directory, under its name.
@@ -81,8 +82,7 @@ class LiveSwarm:
         self._began = time.monotonic()
 
     def __getitem__(self, name: str) -> RunningNode:
-        (name,) = self._checked(name)
-        return self._nodes[name]
+        return self._nodes[self._one(name)]
 
     def __iter__(self) -> Iterator[RunningNode]:
         return iter([self._nodes[name] for name in self._up()])
@@ -96,6 +96,8 @@ class LiveSwarm:
         name = self._name(name)
         if name in self._up():
             raise ConfigError(f"{name} is running; stop or kill it first, or call restart")
+        if name not in self._nodes and _is_group(name):
+            log.warning("live_swarm: start takes one name, so it starts a new node '%s'", name)
         options = self._options.get(name, self._common) | options
         started: asyncio.Future[RunningNode] = asyncio.get_running_loop().create_future()
         run = self._tasks.create_task(self._run(name, self._isolated(name, options), started))
@@ -128,7 +130,7 @@ class LiveSwarm:
 
     async def restart(self, name: str, **options: Any) -> RunningNode:
         """Stop a node if it is up, and `start` it again."""
-        await self.stop(name)
+        await self.stop(self._one(name))
         return await self.start(name, **options)
 
     async def pause(self, *names: str) -> None:
@@ -200,8 +202,7 @@ class LiveSwarm:
 
     def events(self, name: str, kind: type[T]) -> list[T]:
         """The events of one class of `p2pfl.events` that a node has had, over all its starts."""
-        (name,) = self._checked(name)
-        return [event for _, event in self._seen[name] if isinstance(event, kind)]
+        return [event for _, event in self._seen[self._one(name)] if isinstance(event, kind)]
 
     def report(self) -> str:
         """Describe what each node has seen; this is added to the error of a test that fails."""
@@ -232,11 +233,28 @@ class LiveSwarm:
         return [name for name, run in self._runs.items() if not run.done()]
 
     def _name(self, name: str) -> str:
-        index = None if name in self._nodes else self._labels.find_name(name)
-        return name if index is None else f"n{index + 1}"
+        """The name of the node that is meant; one that means none is returned as it is."""
+        if name in self._nodes:
+            return name
+        if (index := self._labels.find(name)) is not None:
+            return f"n{index + 1}"
+        return next((one for one in self._nodes if unpadded(one) == unpadded(name)), name)
+
+    def _group(self, text: str) -> list[str]:
+        if text in self._nodes or not _is_group(text):
+            return [self._name(text)]
+        if text == "all":
+            return list(self._nodes)
+        numbers = (int(one[1:]) for one in self._nodes if is_reserved(one) and not _is_group(one))
+        return [self._name(f"n{at + 1}") for at in resolve_names([text], max(numbers, default=0))]
+
+    def _one(self, name: str) -> str:
+        if name not in self._nodes and _is_group(name):
+            raise ConfigError(f"expected the name of one node, got '{name}'")
+        return self._checked(name)[0]
 
     def _checked(self, *names: str) -> tuple[str, ...]:
-        found = tuple(map(self._name, names))
+        found = tuple(dict.fromkeys(one for text in names for one in self._group(text)))
         if not found or not self._nodes.keys() >= set(found):
             known = [*self._nodes, *self._labels]
             raise ConfigError(f"expected names among {known}, got {list(names)}")
@@ -295,6 +313,11 @@ class LiveSwarm:
 
         transport.request = transport.relay_request = request  # type: ignore[method-assign]
         return transport
+
+
+def _is_group(text: str) -> bool:
+    """Whether a text is "all" or a range, such as "n3-n5"."""
+    return text == "all" or ("-" in text and is_reserved(text))
 
 
 def _frozen(running: RunningNode) -> ExitStack:

@@ -14,9 +14,10 @@ seed gives the same events, whenever and however often that is.
 from __future__ import annotations
 
 import logging
+import math
 import warnings
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
@@ -35,11 +36,12 @@ from p2pfl.scenario.load import resolve_paths
 from p2pfl.scenario.own_code import validated
 from p2pfl.scenario.play import play, with_comparisons
 from p2pfl.scenario.sim_engine.ongoing import Action, Ongoing
-from p2pfl.scenario.spec import Churn, ChurnEvent, FaultEvent, Faults, Scenario
+from p2pfl.scenario.spec import FAULTS, Churn, ChurnEvent, FaultEvent, Faults, Scenario
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import STALENESS_EDGES, Trace
+from p2pfl.support.units import list_text
 
 log = logging.getLogger(__package__)
 
@@ -100,7 +102,7 @@ class Swarm:
         self._ongoing: Ongoing | None = None
         self._actions_played = 0
         self._played: dict[str, Any] = {}
-        self._faults: list[dict[str, Any]] = []
+        self._unhealed: list[str] = []
         self._killed: list[str] = []
         self._trace: Trace | None = None
         self._logged = {NO_REPORT}  # that matters only once a score is read
@@ -141,7 +143,7 @@ class Swarm:
 
     def pause(self, *who: str) -> None:
         """Freeze nodes; what is sent to them waits."""
-        self._faults.append(self._add("faults", {"pause": who, "until": NEVER_S}))
+        self._add("faults", {"pause": who, "until": NEVER_S})
 
     def starve(self, *who: str, cpu_share: float = 0.03, every_s: float = 0.1) -> None:
         """Leave nodes only a share of their processor; they still count as up.
@@ -150,30 +152,51 @@ class Swarm:
             every_s: they get that share once in this time. So by default they are steadily slow,
                 and with `every_s=3` they run in bursts.
         """
-        event = {"starve": who, "cpu_share": cpu_share, "every_s": every_s}
-        self._faults.append(self._add("faults", event))
+        self._add("faults", {"starve": who, "cpu_share": cpu_share, "every_s": every_s})
 
     def cut(self, *who: str) -> None:
         """Partition these nodes from all others; they stay connected to each other."""
-        self._faults.append(self._add("faults", {"partition": [who]}))
+        self._add("faults", {"partition": [who]})
 
     def heal(self) -> None:
-        """End all pauses, starving and partitions, and restart the killed nodes."""
-        self._check_open()
-        for event in self._faults:
-            event["until"] = self.seconds
-        if self._faults:
-            self._actions.append((self.seconds, "heal", {}))
-        if self._killed:
-            self._add("churn", {"start": self._killed})
-        self._faults, self._killed = [], []
+        """End the faults that last, and restart the killed nodes.
 
-    def _add(self, table: str, event: dict[str, Any]) -> dict[str, Any]:
+        That includes those of `faults` and `churn`, but not their events that are still to come. A
+        changed topology stays. A warning names what else goes on, such as random churn.
+        """
+        self._check_open()
+        down = self._down_by_events()
+        scenario = self._scenario({**self._values, "duration": {"seconds": NEVER_S}})
+        if scenario.faults.events:
+            events = [_ended(event, self.seconds) for event in scenario.faults.events]
+            self._values["faults"]["events"] = events
+        self._actions.append((self.seconds, "heal", {}))
+        if killed := self._killed + [name for name, how in down.items() if how == "kill"]:
+            self._add("churn", {"start": killed})
+        self._killed = []
+        stops = [f"the stop of {name}" for name, how in down.items() if how == "stop"]
+        if rest := [*_beyond_healing(scenario, self.seconds), *stops]:
+            self._unhealed.append(f"heal() cannot end {list_text(rest)}")
+            log.warning("swarm: %s", self._unhealed[-1])
+
+    def _down_by_events(self) -> dict[str, str]:
+        """The nodes that are down, each with "kill" or "stop"; empty unless events were planned.
+
+        A planned event may draw its nodes, so the simulation has to catch up.
+        """
+        planned = Churn(**self._planned["churn"]).events
+        if not (self.seconds and any(one.at <= self.seconds for one in planned)):
+            return {}
+        trace = self._play(self._scenario_values())
+        marks = (mark for mark in trace.marks if mark.kind in ("kill", "stop", "start"))
+        last = {trace.names[index]: mark.kind for mark in marks for index in mark.nodes}
+        return {name: how for name, how in last.items() if how != "start"}
+
+    def _add(self, table: str, event: dict[str, Any]) -> None:
         self._check_open()
         event["at"] = self.seconds
         self._actions.append((self.seconds, table, dict(event)))
         self._values.setdefault(table, {}).setdefault("events", []).append(event)
-        return event
 
     def _check_open(self) -> None:
         if self._runs_to_end:
@@ -326,7 +349,32 @@ class Swarm:
     def _warnings(self) -> list[str]:
         if self._trace is None:
             return [_UNREAD] * bool(self._unread.detach())
-        return [*failures(self._trace), *doubts(self._trace), *self._trace.warnings]
+        return [
+            *failures(self._trace),
+            *doubts(self._trace),
+            *self._unhealed,
+            *self._trace.warnings,
+        ]
+
+
+def _ended(event: FaultEvent, now: float) -> dict[str, Any]:
+    """The keys of a fault, with this time as its end if it lasts and can have one."""
+    keys = event.model_dump(exclude_unset=True)
+    can_end = FAULTS[event.kind].until != "never" and event.new_topology is None
+    if can_end and event.at <= now < (event.until or math.inf):
+        keys["until"] = max(now, math.nextafter(event.at, math.inf))  # it must follow the start
+    return keys
+
+
+def _beyond_healing(scenario: Scenario, now: float) -> Iterator[str]:
+    """Yield what keeps nodes away or apart at this time, and is no event that could be undone."""
+    churn, adversary = scenario.churn, scenario.adversary
+    if churn.mode != "none" and now < (churn.ends_s or math.inf):
+        yield f'the churn of mode "{churn.mode}"'
+    if any(link.blocked for link in scenario.network.links):
+        yield "the blocked links of network.links"
+    if scenario.byzantine and adversary.begins_s <= now < (adversary.ends_s or math.inf):
+        yield f"the attack {adversary.attack}"
 
 
 def _is_program(task: _Work) -> bool:

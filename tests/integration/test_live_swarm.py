@@ -95,6 +95,27 @@ async def test_mistakes_in_a_test_are_named_and_harm_no_node(live_swarm):
         assert nodes.peers == {"n1": 0}
 
 
+async def test_real_nodes_take_the_names_of_simulated_ones(live_swarm):
+    async with live_swarm(TASK, nodes=3, topology=[(0, 1), (1, 2)], step_s=0.05) as nodes:
+        second = nodes["n2"].id
+        assert nodes["n02"] is nodes["1"] is nodes["n2"]
+        await nodes.stop("n02")
+        assert (await nodes.start("n02")).id == second
+        await nodes.kill("n02-n03")
+        assert list(nodes.peers) == ["n1"]
+        for call, message in [(nodes.restart("all"), "one node"), (nodes.cut("n2-n4"), "within")]:
+            with pytest.raises(ConfigError, match=message):
+                await call
+        await nodes.stop("all")
+        assert not list(nodes)
+
+
+async def test_a_planned_fault_is_refused_since_heal_could_not_end_it(live_swarm):
+    with pytest.raises(ConfigError, match="faults"):
+        async with live_swarm(TASK, faults={"events": [{"at": 1, "partition": [["n2"]]}]}):
+            pass
+
+
 async def test_nodes_on_a_table_keep_their_score_when_they_have_finished(live_swarm, tmp_path):
     table = tmp_path / "signs.csv"
     rows = [f"{x:.2f},{y:.2f},{x > 0}" for x, y in X]

@@ -61,8 +61,9 @@ class Director:
         self._is_random = scenario.churn.mode in ("on-off", "diurnal")
         self._planned = Counter[int]()  # the actions of churn that each node has before it
         self._starts_left = sum(event.start is not None for event in scenario.churn.events)
-        self._pauses_left = self._unplanned_left = 0
-        self._lasting: list[tuple[int, Undo]] = []  # unplanned faults, by their place in `marks`
+        self._unplanned_left = 0
+        self._ending_pauses = set[int]()  # those of `_lasting` that are pauses with an end
+        self._lasting: dict[int, Undo] = {}  # what ends each fault, by its place in `marks`
         self._topologies: list[FaultEvent] = []  # the changes in force, of which the last holds
         self._rules = {text: topology_rule(scenario, text) for text in scenario.topologies}
         self.labels = scenario.labels
@@ -118,13 +119,13 @@ class Director:
     def expects_return(self) -> bool:
         """Whether a node that is away may still be started or resumed."""
         is_churned = any(self._is_random or self._planned[index] for index in self._churned)
-        return is_churned or any((self._starts_left, self._pauses_left, self._unplanned_left))
+        return is_churned or any((self._starts_left, self._ending_pauses, self._unplanned_left))
 
     def expect(self, at: float, event: ChurnEvent | FaultEvent | None) -> Callable[[], None]:
         """Return what applies an event that was not planned; the caller calls it at its time.
 
         Args:
-            event: None ends the faults among the earlier such events.
+            event: None ends all faults that last, planned or not, but no change of topology.
         """
 
         def apply() -> None:
@@ -133,12 +134,11 @@ class Director:
                 self._starts_left += event.start is not None
                 self._apply_event(event)
             elif event is not None:
-                self._lasting.append((len(self.marks), self._inject(event)))
+                self._inject(event)
             else:
-                for place, undo in self._lasting:
+                for place in list(self._lasting):
                     self.marks[place] = replace(self.marks[place], until=at)
-                    undo()
-                self._lasting.clear()
+                    self._end(place)
 
         self._unplanned_left += 1
         return apply
@@ -209,10 +209,11 @@ class Director:
         mark = Mark(event.at, None, f"{self._names_text(affected)} {text}", tuple(affected), kind)
         self._mark(self._with_miss(mark, missed, is_void=not affected))
 
-    def _inject(self, event: FaultEvent) -> Undo:
+    def _inject(self, event: FaultEvent) -> None:
         """Inject a fault, and schedule its repair if it has an end."""
         if event.new_topology is not None:
-            return self._change_topology(event)
+            self._change_topology(event)
+            return
         kind = FAULTS[event.kind]
         stage = self._stage
         among = self._all_nodes if kind.who in ("two", "islands") else self._alive()
@@ -238,14 +239,22 @@ class Director:
         self._after_fault(event)
         between = tuple(map(frozenset, groups))
         mark = Mark(event.at, event.until, text, tuple(affected), event.kind, sides=between)
+        place = len(self.marks)
         self._mark(self._with_miss(mark, missed, is_void=is_void))
+        if kind.until != "never":
+            self._lasting[place] = partial(self._repair, event, undo, text)
         if event.until is not None and event.until < NEVER_S:
-            self._pauses_left += event.kind == "pause"
-            stage.at(event.until, partial(self._repair, event, undo, text))
-        return undo
+            if event.kind == "pause":
+                self._ending_pauses.add(place)
+            stage.at(event.until, partial(self._end, place))
+
+    def _end(self, place: int) -> None:
+        """End the fault with this place in `marks`, unless it was ended early."""
+        self._ending_pauses.discard(place)
+        if place in self._lasting:
+            self._lasting.pop(place)()
 
     def _repair(self, event: FaultEvent, undo: Undo, text: str) -> None:
-        self._pauses_left -= event.kind == "pause"
         guarded(f"fault '{event.kind}', at its end,", undo)()
         self._after_fault(event)
         self._announce(f"over: {text}")
@@ -254,7 +263,7 @@ class Director:
         if is_users(event.kind):  # it may have changed what a user's topology rule returns
             self._rewire()
 
-    def _change_topology(self, event: FaultEvent) -> Undo:
+    def _change_topology(self, event: FaultEvent) -> None:
         def undo() -> None:
             self._topologies = [one for one in self._topologies if one is not event]
             self._rewire()
@@ -266,7 +275,6 @@ class Director:
         self._mark(Mark(event.at, event.until, text, kind=event.kind))
         if event.until is not None:
             self._stage.at(event.until, partial(self._repair, event, undo, text))
-        return undo
 
     def _rewire(self) -> Rule:
         """Make the nodes choose their neighbours anew, by the topology that holds now."""

@@ -36,7 +36,7 @@ _open: dict[Ongoing, int] = {}
 
 
 class Action(NamedTuple):
-    """An event that the scenario had not planned; None ends the faults among the earlier ones."""
+    """An event that the scenario had not planned; None ends all faults that last."""
 
     at: float
     event: ChurnEvent | FaultEvent | None
