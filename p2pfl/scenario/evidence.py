@@ -36,7 +36,7 @@ def failures(trace: Trace) -> list[str]:
 
 
 def doubts(trace: Trace) -> list[str]:
-    """Say which faults had no effect, and what the final scores do not cover."""
+    """Say whether the machine was overloaded, which faults had no effect, and what scores omit."""
     found = [mark.miss for mark in trace.marks if mark.miss]
     churn, faults = trace.scenario.churn, trace.scenario.faults
     last_s = max([0.0, *(one.at for one in churn.events), *(one.at for one in faults.events)])
@@ -44,6 +44,7 @@ def doubts(trace: Trace) -> list[str]:
         found.append(f"an event at {last_s:g} s comes after the end, {trace.seconds:.3g} s")
     if churn.mode != "none" and not trace.done:
         found.append(f'churn.mode is "{churn.mode}", but no node came or went during the run')
+    found[:0] = _of_machine(trace)  # first, since it may explain the others
     if len(trace.members) > 1 and not failures(trace):
         found += _apart(trace, _final(trace))
     if trace.scenario.program is not None and len(trace.times):
@@ -139,6 +140,20 @@ def _may_separate(trace: Trace) -> bool:
     is_blocked = any(link.blocked for link in network.links) or bool(scenario.sites)
     has_churn = scenario.churn.mode != "none" or scenario.churn.absent is not None
     return is_blocked or has_churn
+
+
+def _of_machine(trace: Trace) -> Iterator[str]:
+    """Blame the machine for real nodes that were overloaded, unless the scenario held them up."""
+    churn = trace.scenario.churn
+    if trace.engine == "virtual" or (churn.mode != "none" and churn.state == "kept"):
+        return
+    held_up = {at for mark in trace.marks if mark.kind in ("pause", "starve") for at in mark.nodes}
+    if names := [trace.titles[at] for at in trace.overloaded if at not in held_up]:
+        yield (
+            f"this machine was overloaded: {_names(names)} stood still for over half of the time "
+            f"without a fault, which costs steps and links (used: {trace.link_use}); run fewer "
+            "nodes or other programs, or use the engine virtual"
+        )
 
 
 def _of_scores(trace: Trace) -> Iterator[str]:

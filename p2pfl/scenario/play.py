@@ -95,7 +95,7 @@ def run_for_script(
         result = Result(play(scenario, show if is_shown else None, engine=engine, folder=path))
     for text in result.trace.notes if result.passed else [repr(result)]:
         log.warning("%s", text)
-    if scenario.nodes > 1 and not result.trace.links:
+    if scenario.nodes > 1 and not (result.trace.links or result.trace.start_links):
         logs = f"; see their logs in {result.trace.folder}" if result.trace.folder else ""
         log.warning("no two nodes have exchanged anything%s", logs)
     return result

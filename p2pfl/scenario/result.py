@@ -98,6 +98,7 @@ class Result:
         lines = [
             f"{scenario.name} ({scenario.nodes} nodes, seed {scenario.seed}): {verdict}",
             *(f"{name} {figures[name]:.4g}" for name in main if not math.isnan(figures[name])),
+            f"links used: {trace.link_use}",
             *(
                 f"expected {one.name} {one.bound}, measured {figures.get(one.name, math.nan):.4g}"
                 for one in checks.check_expectations(trace)

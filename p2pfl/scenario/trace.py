@@ -63,6 +63,25 @@ class NodeData(NamedTuple):
     rows: int | None
 
 
+class LinkUse(NamedTuple):
+    """How many links of the topology have carried a model.
+
+    Attributes:
+        planned: all pairs of nodes if any two may meet. None for a graph that is too large to
+            count; `used` then has the links off the graph too.
+        only_at_start: those among `used` that real nodes used only before the run's time began.
+    """
+
+    used: int = 0
+    planned: int | None = None
+    only_at_start: int = 0
+
+    def __str__(self) -> str:
+        text = f"{self.used:,}" + ("" if self.planned is None else f" of {self.planned:,}")
+        early = f", {self.only_at_start:,} of them only while the nodes started"
+        return text + early * bool(self.only_at_start)
+
+
 class Reported(NamedTuple):
     """When a program last reported a figure: the time of the run, and its steps until then."""
 
@@ -134,6 +153,9 @@ class Trace:
             of its peer. By epochs and in lockstep, each answered call for updates is one.
         links: the pairs of indices among these; a sample of 4,000 if there are more.
         planned_links: the pairs that are neighbours in one of the topologies, if all are present.
+        start_links: the pairs of real nodes that exchanged before the run's time began.
+        link_use: counts the links of both kinds.
+        overloaded: indices of the nodes that have said so; a private node does not.
         marks: scheduled events and faults, in time order.
         done: how often nodes were killed, started again and so on, by all causes.
         deaths: exit reports of nodes that exited unexpectedly, by name.
@@ -223,6 +245,9 @@ class Trace:
     cycle_ends: Floats = field(default_factory=lambda: np.zeros((0, 3)))
     uptimes: Floats = field(default_factory=lambda: np.zeros((0, 3)))
     baseline_figures: Mapping[str, float | None] = field(default_factory=dict)
+    start_links: tuple[tuple[int, int], ...] = ()
+    link_use: LinkUse = field(default_factory=LinkUse)
+    overloaded: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
         by_name = self.models, self.results, self.ended_s, self.members, self.scores_alone

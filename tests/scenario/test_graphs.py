@@ -18,7 +18,8 @@ from p2pfl.lan.device import Memory
 from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.scenario.engine import capacity
-from p2pfl.scenario.engine.graph_check import graph_notes
+from p2pfl.scenario.engine.graph_check import graph_notes, link_use
+from p2pfl.scenario.evidence import doubts
 from p2pfl.scenario.output import tables
 from p2pfl.scenario.output.progress import print_result
 from p2pfl.scenario.output.report import recording
@@ -126,6 +127,35 @@ def test_links_off_the_graph_of_their_time_and_parts_are_noted():
     off, parts = graph_notes(replace(trace, exchanges=rows), {})
     assert "2 of 4 exchanges used 1 link off the graph, last cam (n1) with =1+1 (n2) at 20 s" in off
     assert "2 parts that never mixed" in parts
+
+
+def test_the_result_says_how_many_links_were_used():
+    result = scenario(churn={"absent": "cam"}).run()
+    assert "links used: 2 of 3" in repr(result)
+    assert tables.summary(result.trace, "")["links"] == {
+        "used": 2,
+        "planned": 3,
+        "only_at_start": 0,
+    }
+    assert scenario(topology="random-2").run().trace.link_use == (6, 6, 0)
+
+
+def test_links_of_the_start_count_as_used_and_those_off_the_graph_do_not():
+    rows = np.array([[0.5, 3, 0], [1, 0, 1]])
+    trace = replace(scenario().run().trace, exchanges=rows, start_links=((0, 3), (2, 3)))
+    assert str(link_use(trace)) == "2 of 3, 1 of them only while the nodes started"
+    assert not any("never mixed" in note for note in graph_notes(trace, {}))
+    assert str(link_use(replace(trace, planned_links=()))).startswith("3, 1 of them")
+
+
+def test_the_machine_is_blamed_only_for_real_nodes_that_no_fault_has_held_up():
+    starve = {"at": 1, "starve": "cam", "every_s": 2}
+    trace = scenario(faults={"events": [starve]}, duration={"seconds": 12}).run().trace
+    assert trace.overloaded == (0,)
+    assert doubts(trace) == doubts(replace(trace, engine="processes")) == []
+    (warning,) = doubts(replace(trace, engine="processes", overloaded=(0, 3)))
+    assert warning.startswith("this machine was overloaded: gateway (n4) stood still")
+    assert "3 of 3" in warning
 
 
 def test_a_star_without_its_hub_and_a_full_graph_without_room_say_so():

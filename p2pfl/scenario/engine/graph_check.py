@@ -7,16 +7,34 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.core.topology import Rule
+from p2pfl.scenario.engine.observe import LINKS_MAX
 from p2pfl.scenario.evidence import components
 from p2pfl.scenario.load import topology_rules
-from p2pfl.scenario.trace import Floats, Presence, Trace
+from p2pfl.scenario.trace import Floats, LinkUse, Presence, Trace
 from p2pfl.support.units import count_text, list_text
 
 _UNDER_WAY_S = 5.0
 """For so long after a change of topology, an exchange may still end on an old link."""
+
+
+def link_use(trace: Trace) -> LinkUse:
+    """Count the links of the scenario's topologies, and those of them that were used."""
+    nodes, rules = len(trace.names), topology_rules(trace.scenario)
+
+    def codes(pairs: ArrayLike) -> NDArray[np.int64]:
+        ends = np.sort(np.asarray(pairs, np.int64).reshape(-1, 2))
+        return np.unique(ends[:, 0] * nodes + ends[:, 1])
+
+    in_run = codes(trace.exchanges[:, 1:])
+    used, planned = np.union1d(in_run, codes(trace.start_links)), None
+    if any(rule.links_all for rule in rules):
+        planned = nodes * (nodes - 1) // 2
+    elif 0 < len(trace.planned_links) < LINKS_MAX:  # more are only a sample
+        used, planned = np.intersect1d(used, codes(trace.planned_links)), len(trace.planned_links)
+    return LinkUse(len(used), planned, len(np.setdiff1d(used, in_run)))
 
 
 def graph_notes(trace: Trace, ids: Mapping[int, str]) -> Iterator[str]:
@@ -42,7 +60,7 @@ def graph_notes(trace: Trace, ids: Mapping[int, str]) -> Iterator[str]:
             "that they have not found"
         )
     if not trace.members:  # for nodes with an end of their own, `evidence.py` judges this
-        yield from _of_parts(trace, links)
+        yield from _of_parts(trace, [*links, *trace.start_links])
 
 
 def _in_force(trace: Trace, times: Floats) -> Iterator[NDArray[np.bool_]]:

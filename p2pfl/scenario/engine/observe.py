@@ -23,7 +23,16 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.events import ACCEPTED, Cycle, Event, Exchanged, Outcome, Started
+from p2pfl.core.events import (
+    ACCEPTED,
+    OVERLOADED,
+    Cycle,
+    Event,
+    Exchanged,
+    Notice,
+    Outcome,
+    Started,
+)
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.topology import Rule
 from p2pfl.errors import StateError
@@ -35,7 +44,7 @@ from p2pfl.scenario.trace import STALENESS_EDGES, Floats
 E = TypeVar("E", bound=Event)
 
 _WALL_MAX = 2.5e11  # in the year 9892; `datetime` ends soon after
-_LINKS_MAX, _LINKED_MAX = 4000, 1000
+LINKS_MAX, _LINKED_MAX = 4000, 1000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,6 +102,7 @@ class Recorder:
         training_s: (n,) seconds that those steps took.
         stalls: (n,) seconds, the longest pause between two cycles of each node while it was up;
             NaN of one that never was.
+        start_links, overloaded: as in `Trace`.
     """
 
     def __init__(
@@ -108,6 +118,8 @@ class Recorder:
         self.cycles, self.steps = np.zeros(nodes, np.int64), np.zeros(nodes, np.int64)
         self.training_s = np.zeros(nodes)
         self.stalls: Floats = np.full(nodes, np.nan)
+        self.start_links = set[tuple[int, int]]()
+        self.overloaded = set[int]()
         self._since = [-1] * nodes
         self._partners = [set[str]() for _ in range(nodes if keeps_partners else 0)]
         self._indices: dict[str, int] = {}  # by id; a wiped node has several
@@ -141,6 +153,17 @@ class Recorder:
             case Started():
                 self.on_resume(index)
                 self.identify(index, event.node)
+            case Notice() if event.kind == OVERLOADED:
+                self.overloaded.add(index)
+
+    def record_of_start(self, index: int, event: Event) -> None:
+        """Take what still matters of an event from before the run's time began."""
+        match event:
+            case Exchanged() if event.outcome in ACCEPTED and event.peer in self._indices:
+                peer = self._indices[event.peer]
+                self.start_links.add((min(index, peer), max(index, peer)))
+            case Notice():
+                self.record(index, event)
 
     def identify(self, index: int, node: str) -> None:
         """Note an id that a node has had."""
@@ -205,7 +228,7 @@ class Recorder:
 def used_links(exchanges: Floats, rng: np.random.Generator) -> tuple[tuple[int, int], ...]:
     """Return the index pairs in `Trace.exchanges`; a random subset if they are very many."""
     pairs = np.unique(np.sort(exchanges[:, 1:].astype(np.int32)), axis=0)
-    kept = np.sort(rng.permutation(len(pairs))[:_LINKS_MAX])
+    kept = np.sort(rng.permutation(len(pairs))[:LINKS_MAX])
     return tuple(map(tuple, pairs[kept].tolist()))
 
 
@@ -237,8 +260,8 @@ def topology_links(
     else:
         return ()
     result = sorted({(min(a, b), max(a, b)) for a, b in drawn if a != b})
-    if len(result) > _LINKS_MAX:
-        kept = rng.choice(len(result), _LINKS_MAX, replace=False)
+    if len(result) > LINKS_MAX:
+        kept = rng.choice(len(result), LINKS_MAX, replace=False)
         result = [result[index] for index in sorted(kept)]
     return tuple(result)
 
@@ -271,12 +294,14 @@ def from_journals(
     nodes: Sequence[tuple[Sequence[Path], Iterable[tuple[float, float]]]],
     begin: float,
     end: float,
+    launched: float = math.inf,
 ) -> Recorder:
     """Count the events in the journals of real nodes, skipping unreadable journals.
 
     Args:
         nodes: for each, its journals (wiped disks included) and its (begin, end) uptime intervals.
         begin, end: of the run; all times are seconds since 1970.
+        launched: when the first process was started; earlier events are those of another run.
     """
     now = begin
     result = Recorder(len(nodes), lambda: round(max(now - begin, 0) * 1e9))
@@ -293,10 +318,12 @@ def from_journals(
                 timeline.append((until, partial(result.on_down, index)))
         for journal in journals:
             with suppress(StateError):
-                for kind in (Cycle, Exchanged):
+                for kind in (Cycle, Exchanged, Notice):
                     for _, wall, event in journal_entries(journal, kind):
                         if begin < wall < end:
                             timeline.append((wall, partial(result.record, index, event)))
+                        elif launched <= wall <= begin:
+                            result.record_of_start(index, event)
         for now, apply in sorted(timeline, key=lambda one: one[0]):  # noqa: B007 (`found` reads it)
             apply()
     return result

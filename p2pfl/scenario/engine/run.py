@@ -15,7 +15,7 @@ from p2pfl.scenario.absences import churn_notes
 from p2pfl.scenario.checks import known_mean, worst_tenth
 from p2pfl.scenario.engine.caveats import caveats, caveats_of_run
 from p2pfl.scenario.engine.director import Director
-from p2pfl.scenario.engine.graph_check import graph_notes
+from p2pfl.scenario.engine.graph_check import graph_notes, link_use
 from p2pfl.scenario.engine.members import members
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, topology_links, used_links
 from p2pfl.scenario.engine.stage import Stage
@@ -231,6 +231,8 @@ class Run:
             planned_links=tuple(sorted({link for links in planned for link in links})),
             links=used_links(exchanges, rng),
             exchanges=exchanges,
+            start_links=tuple(sorted(recorder.start_links)),
+            overloaded=tuple(sorted(recorder.overloaded)),
             marks=tuple(self.director.marks),
             done=dict(self.director.done),
             byzantine=scenario.byzantine,
@@ -241,6 +243,7 @@ class Run:
             warnings=stage.warnings.texts(),
             **facts,
         )
+        trace = replace(trace, link_use=link_use(trace))
         found = *doubts(trace), *churn_notes(trace), *graph_notes(trace, ids)
         notes = *found, *trace.notes, *caveats_of_run(trace)
         return replace(trace, notes=notes)

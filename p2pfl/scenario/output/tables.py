@@ -134,6 +134,8 @@ def summary(trace: Trace, command: str) -> dict[str, Any]:
         ],
         "figures": {name: json_number(value) for name, value in figures(trace).items()},
         "outcomes": {how: int(count) for how, count in trace.outcomes.items()},
+        "links": trace.link_use._asdict(),
+        "overloaded": [trace.names[index] for index in trace.overloaded],
         "staleness": {
             "edges_cycles": list(STALENESS_EDGES),
             "exchanges": [int(count) for count in trace.staleness],

@@ -118,12 +118,13 @@ def bound_text(name: str, bound: Bound) -> str:
 
 
 def other_figures(trace: Trace) -> dict[str, str]:
-    """Format the figures that have no expectation, by title, and the actions on nodes."""
+    """Format the figures that have no expectation, by title, the links used and the actions."""
     bounds = trace.scenario.expect.bounds()
     known = {name: value for name, value in figures(trace).items() if name not in bounds}
     found = {
         title(name): figure_text(name, value) for name, value in known.items() if value is not None
     }
+    found["links used"] = str(trace.link_use)
     done = actions_text(trace)
     return {**found, "done to nodes": done} if done else found
 

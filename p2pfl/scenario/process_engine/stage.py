@@ -244,6 +244,7 @@ class ProcessStage(Stage):
         if any(rule.follows_ids for rule in topology_rules(scenario)):
             order_ids([node.state_dir for node in self.nodes], self._name)
         self._zero, self._wall_zero, self._end = time.monotonic(), time.time(), 0.0
+        self._launched = self._wall_zero
         self._has_begun = asyncio.Event()
         self._restarting: set[int] = set()
         self._recovering: dict[int, tuple[float, str]] = {}
@@ -704,7 +705,7 @@ class ProcessStage(Stage):
             (node.journals, [(since + shift, until + shift) for since, until in node.spans])
             for node in self.nodes
         ]
-        events = from_journals(nodes, self._wall_zero, self._wall_zero + self._end)
+        events = from_journals(nodes, self._wall_zero, self._wall_zero + self._end, self._launched)
         events.add_exchanges(self._update_calls)
         return events
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.core.events import Cycle, Event, Exchanged, Started
+from p2pfl.core.events import OVERLOADED, Cycle, Event, Exchanged, Notice, Started
 from p2pfl.core.topology import parse_rule
 from p2pfl.scenario.engine.observe import Recorder, from_journals, topology_links
 from p2pfl.scenario.trace import STALENESS_EDGES
@@ -100,6 +100,18 @@ def test_journals_of_all_incarnations_are_counted_within_the_run(tmp_path: Path)
     assert (found.steps[0], found.training_s[0]) == (30, 0.75)
     assert found.stalls[0] == pytest.approx(2.5), "the time between incarnations is no stall"
     assert np.isnan(found.stalls[1])
+
+
+def test_links_and_overload_of_the_start_count_and_those_of_an_earlier_run_do_not(tmp_path):
+    overloaded, flow = Notice(0.0, OVERLOADED, ""), Exchanged(0.0, "ab", "initiator", "flow")
+    journals = [
+        write_journal(tmp_path / "a.sqlite", (5.0, started()), (6.0, Notice(0.0, "other", ""))),
+        write_journal(tmp_path / "b.sqlite", (7.0, flow), (8.0, overloaded)),
+        write_journal(tmp_path / "c.sqlite", (1.0, flow), (2.0, overloaded)),
+    ]
+    found = from_journals([([one], []) for one in journals], 10.0, 20.0, launched=4.0)
+    assert (found.start_links, found.overloaded) == ({(0, 1)}, {1})
+    assert not found.outcomes
 
 
 @pytest.mark.parametrize(
