@@ -57,6 +57,12 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
             yield "lean does nothing with real processes"
         if "jitter" in dump(scenario).get("compute", ()):
             yield "compute.jitter does nothing with real processes"
+        bursts_s = [e.cpu_share * e.every_s for e in scenario.faults.events if e.kind == "starve"]
+        if 2 * min(bursts_s, default=np.inf) < scenario.compute.step_s:
+            yield (
+                "a starved node may take more than its share of the steps: real processes sleep "
+                "for compute.step_s, also in a stall, so each burst completes a step"
+            )
 
 
 def _of_comparison(trace: Trace) -> Iterator[str]:

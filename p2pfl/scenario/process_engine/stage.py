@@ -249,6 +249,7 @@ class ProcessStage(Stage):
         self._restarting: set[int] = set()
         self._recovering: dict[int, tuple[float, str]] = {}
         self._frozen = [0] * scenario.nodes
+        self._starved = set[int]()
         self._asleep: dict[int, list[Undo]] = {}
         self._late: list[str] = []
         self._announce: Callable[[str], None] = lambda text: None
@@ -378,6 +379,7 @@ class ProcessStage(Stage):
 
     def stall(self, index: int) -> Undo:
         """See `Stage`; it sends SIGSTOP."""
+        self._starved.add(index)
         return self.nodes[index].stall()
 
     def _wake(self, index: int) -> None:
@@ -713,6 +715,7 @@ class ProcessStage(Stage):
         """Notes on the limits of this device: slow steps, models too large to pull."""
         found = []
         trained = events.steps > 0
+        trained[list(self._starved)] = False  # the scenario has slowed those
         slowness = events.training_s[trained] / events.steps[trained] / self._step_s[trained]
         if len(slowness) and (times := float(np.median(slowness))) > SLOW:
             found.append(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sched
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -10,6 +11,7 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import ConfigError
+from p2pfl.scenario.engine.caveats import caveats_of_run
 from p2pfl.scenario.engine.starving import Starving
 from p2pfl.scenario.trace import Presence
 from p2pfl.testing import Swarm
@@ -112,6 +114,15 @@ def test_a_share_or_a_period_out_of_bounds_is_named(keys):
     nodes.run(1)
     with pytest.raises(ConfigError, match=next(iter(keys))):
         _ = nodes.peers
+
+
+@pytest.mark.parametrize(("step_s", "is_noted"), [(0.005, False), (0.1, True)])
+def test_real_steps_that_outlast_a_burst_get_a_note(step_s, is_noted):
+    nodes = Swarm(QUADRATIC, 2, compute={"step_s": step_s})
+    nodes.starve("n2")
+    nodes.run(0.5)
+    notes = caveats_of_run(replace(nodes.trace, engine="processes"))
+    assert any("more than its share" in note for note in notes) == is_noted
 
 
 def test_a_share_beside_another_fault_gets_a_note():

@@ -183,6 +183,9 @@ async def test_a_stall_leaves_a_node_up_and_overlaps_with_pauses_and_stops(tmp_p
         stall()
         stage.stall(0)
         assert sent == ["SIGSTOP", "SIGCONT", "SIGSTOP", "SIGCONT", "SIGTERM"]
+        events = Recorder(2, lambda: 0)
+        events.steps[:], events.training_s[:] = 1, [30, 1]
+        assert stage.device_notes(events) == [], "a starved node's slow steps are not the device's"
 
 
 @pytest.mark.slow
