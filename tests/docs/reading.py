@@ -4,7 +4,7 @@
     ```sh              commands, one a line; a comment may say on which device
     ```toml, python    a file, if its first line is "# name.toml" (", continued" appends to it);
                        Python without a name is a cell: it is run
-    ```py              a fragment of Python: never run
+    ```py              Python that only a test of its own runs, if any
     ```text            output, formulas: never run; with title="Output" what the cell above prints
         p2pfl ...      indented: commands
 

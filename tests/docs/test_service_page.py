@@ -1,9 +1,10 @@
-"""The application of docs/service.md, and the README's service and test, run as printed."""
+"""The application of docs/service.md, and the README's Python, run as printed."""
 
 import os
 import re
 import runpy
-import textwrap
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 
@@ -79,9 +80,33 @@ def test_the_manuals_test_lets_data_arrive(swarm):
     names["test_a_new_class_spreads_while_a_node_is_off"](swarm)
 
 
-async def test_the_readmes_service_prints_its_events(tmp_path, capsys):
+def test_the_readmes_service_prints_its_events(tmp_path, monkeypatch, capsys):
     local = {"interface": "lo", "mdns": False, "state_dir": tmp_path, "cycles": 2}
-    names = {"p2pfl": SimpleNamespace(start_node=partial(p2pfl.start_node, **local))}
-    exec("async def main():\n" + textwrap.indent(in_readme("start_node"), "    "), names)
-    await names["main"]()
+    monkeypatch.setattr(p2pfl, "start_node", partial(p2pfl.start_node, **local))
+    exec(in_readme("start_node"), {})
     assert "Stopped(reason='2 cycles" in capsys.readouterr().out
+
+
+def test_the_readmes_loop_gives_two_devices_one_good_model(tmp_path, monkeypatch):
+    torch = pytest.importorskip("torch", reason="torch is missing")
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    join, save, saving = p2pfl.join, torch.save, threading.Lock()
+
+    def join_on_loopback(swarm, *arguments):
+        name = threading.current_thread().name
+        return join(f"{swarm}-{os.getpid()}", *arguments, name=name, interface="lo")
+
+    def save_in_turn(*arguments):
+        with saving:
+            save(*arguments)
+
+    monkeypatch.setattr(p2pfl, "join", join_on_loopback)
+    monkeypatch.setattr(torch, "save", save_in_turn)
+    devices = [{}, {}]
+    with ThreadPoolExecutor(2, "device") as pool:
+        list(pool.map(partial(exec, in_readme("p2pfl.join")), devices))
+    saved = torch.load("model.pt")
+    assert all(torch.equal(names["model"].weight, saved["weight"]) for names in devices)
+    images, labels = map(torch.tensor, digits().test)
+    assert (devices[0]["model"](images).argmax(1) == labels).float().mean() > 0.85
