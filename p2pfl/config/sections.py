@@ -101,7 +101,7 @@ class TrainConfig(WithAuto):
     )
     wait_for_slow: bool = Field(
         False,
-        description="in gossip, take no more steps than the slowest member that trains",
+        description="in gossip, bound the lead in steps over the slowest member that trains",
     )
     rest_s: NonNegative = Field(
         120.0,
