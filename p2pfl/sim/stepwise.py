@@ -59,6 +59,7 @@ class Timeline:
     async def next_stop(self) -> int:
         """Wait for the end of the next step that a cue follows, or the last; return its number."""
         cues, reached = self._cues, self._loop.create_future()
+        timer: asyncio.TimerHandle
 
         def end_of_stop() -> asyncio.TimerHandle:
             stalled_s = self._stalled_s()
