@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from p2pfl.core.plan import Plan
     from p2pfl.core.privacy.budget import Budget
     from p2pfl.core.update.moments import SharedMoments
+    from p2pfl.core.update.norm_control import NormControl
     from p2pfl.core.update.norm_layers import NormLayers
     from p2pfl.core.update.optimizer_watch import OptimizerWatch
 
@@ -273,6 +274,7 @@ class Learner(Protocol):
         moments: shares the second moments of its optimizer, if that has some.
         optimizer_watch: follows the optimizer of a task in a run by epochs.
         norm_layers: lets such a run freeze its running statistics.
+        norm_control: lets gossip correct or freeze those layers.
         schedule: is told its learning rates, if its updates do not state their true mean.
         plan: its epochs, if the run is to end with them.
         examiner: of models that are sealed; without one they are only evaluated.
@@ -310,6 +312,7 @@ class Learner(Protocol):
     moments: SharedMoments | None = None
     optimizer_watch: OptimizerWatch | None = None
     norm_layers: NormLayers | None = None
+    norm_control: NormControl | None = None
     schedule: SharedSchedule | None = None
     plan: Plan | None = None
     examiner: Examiner | None = None

@@ -244,6 +244,11 @@ class NodeConfig(Frozen):
         return self.train.share_moments and self._allows("share_moments")
 
     @property
+    def treats_batchnorm(self) -> bool:
+        """Whether gossip corrects or freezes BatchNorm."""
+        return self.train.freeze_batchnorm and self._allows("freeze_batchnorm")
+
+    @property
     def may_keep_classes(self) -> bool:
         """Whether training may distil the classes of absent members.
 

@@ -87,7 +87,7 @@ class TrainConfig(WithAuto):
     )
     freeze_batchnorm: bool = Field(
         True,
-        description="in a run by epochs, freeze BatchNorm at the members' mean statistics, and "
+        description="except in a lockstep, freeze BatchNorm at the members' mean statistics, and "
         "centre and clip gradients. auto: correct it towards those instead. false: do neither",
     )
     evaluate_every_s: Positive = Field(

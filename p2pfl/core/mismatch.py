@@ -17,6 +17,8 @@ _RATE_RATIO = 9.0
 """Just below a slip by one digit."""
 _UPDATE_RATIO = 25.0
 """Unequal data alone make the updates of SGD several times as long."""
+PLAIN, CORRECTED, FROZEN = "plain", "corrected", "frozen"
+"""What a member in gossip does with BatchNorm."""
 
 
 class Rate(NamedTuple):
@@ -73,6 +75,25 @@ def unequal_epochs(counts: Sequence[tuple[int, str]]) -> dict[str, str]:
     }
 
 
+def unequal_batchnorm(states: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """Compare what members do with BatchNorm; the first state is the own one."""
+    if (own := states[0].get("batchnorm")) is None:
+        return {}
+    for state in states[1:]:
+        name, theirs = printable(str(state.get("name"))), state.get("batchnorm")
+        if theirs != own and theirs in (PLAIN, CORRECTED, FROZEN):
+            return {
+                "batchnorm": f"BatchNorm is {own} here and {theirs} at {name}, which may cost "
+                "accuracy; give all members the same train.freeze_batchnorm and train.momentum"
+            }
+        if own == FROZEN and theirs is None and "peak_rate" in state:
+            return {
+                "batchnorm": f"BatchNorm is frozen here but not at {name}, which may cost "
+                "accuracy; gossip freezes it only in releases after 0.16, so upgrade that member"
+            }
+    return {}
+
+
 def in_statuses(own: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> dict[str, str]:
     """Compare gossiped states, whose values may have any type."""
     found, counts = {}, []
@@ -95,4 +116,4 @@ def in_statuses(own: Mapping[str, Any], others: Sequence[Mapping[str, Any]]) -> 
             )
     for rates in by_optimizer.values():
         found |= unequal_rates(rates)
-    return found | unequal_epochs(counts)
+    return found | unequal_epochs(counts) | unequal_batchnorm([own, *others])

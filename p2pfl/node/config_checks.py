@@ -117,7 +117,7 @@ def overruled(config: NodeConfig) -> Iterator[str]:
 def unused_by(learner: Learner, config: NodeConfig) -> Iterator[str]:
     """Yield a warning for each key that asks for something that this learner lacks."""
     if learner.plan is None and not learner.is_loop:
-        yield from idle_without_epochs(config)
+        yield from idle_in_gossip(config, learner)
     if learner.is_loop and config.waits_for_slow:
         yield (
             "train.wait_for_slow does nothing in a loop, which cannot wait in gossip; by epochs "
@@ -134,8 +134,24 @@ def unused_by(learner: Learner, config: NodeConfig) -> Iterator[str]:
 
 def idle_without_epochs(config: NodeConfig) -> Iterator[str]:
     """Yield a warning for each key that concerns only a run by epochs."""
-    keys = "train.common_steps train.freeze_batchnorm"
-    yield from idle_warnings(config, [(keys, "outside a run by epochs")])
+    yield from idle_warnings(config, [("train.common_steps", "outside a run by epochs")])
+
+
+def idle_in_gossip(config: NodeConfig, learner: Learner) -> Iterator[str]:
+    """Yield those warnings, and one if gossip cannot do as `train.freeze_batchnorm` says."""
+    yield from idle_without_epochs(config)
+    key, control, train = "train.freeze_batchnorm", learner.norm_control, config.train
+    if train.is_auto("freeze_batchnorm"):
+        return
+    if control is None:
+        yield f"{key} does nothing without shared statistics of torch's own norm layers"
+    elif train.freeze_batchnorm and not config.treats_batchnorm:
+        yield f"{key} does nothing in gossip with privacy or in robust mode"
+    elif train.freeze_batchnorm and not control.layers.can_freeze:
+        yield (
+            f"{key} does nothing, since not all shared buffers belong to torch's own norm layers; "
+            "BatchNorm is corrected instead"
+        )
 
 
 def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]:

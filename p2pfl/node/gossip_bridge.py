@@ -34,6 +34,9 @@ class GossipBridge:
             state.replace_model(state.x.copy(), state.age, Cause.COMMON_MODEL)
         state.mean, state.cues = SwarmMean(), None
         state.rule.reset(state.mixes)
+        if state.rule.batch_norm is not None:  # the run corrects the layers in its own way
+            state.rule.batch_norm.end()
+            state.rule.batch_norm = None
         state.rule.base.weights = np.empty(0, np.float32)
         self._node.calls.end_cycle()
         self._node.incompatible.is_in_run_by_epochs = True

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pfl.core.mismatch import CORRECTED, FROZEN, PLAIN
 from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.wire import Value
 from p2pfl.node import mode_parts
@@ -123,8 +124,13 @@ class GossipMode:
         return saved
 
     def compared_fields(self) -> dict[str, Value]:
-        """State the optimizer and its peak learning rate."""
-        return mode_parts.optimizer_fields(self._node)
+        """State the optimizer and its peak learning rate, and what is done with BatchNorm."""
+        node, stage = self._node, self._node.state.rule.batch_norm
+        fields = mode_parts.optimizer_fields(node)
+        # not before its first step, since a script may still turn to epochs, where one key decides
+        if node.learner.norm_control is not None and node.progress.learning_rate:
+            fields["batchnorm"] = PLAIN if stage is None else FROZEN if stage.freezes else CORRECTED
+        return fields
 
     def describe(self) -> dict[str, Any] | None:
         """Tell the state of the run; a node that does not seal has none."""

@@ -42,17 +42,20 @@ class Kept(NamedTuple):
         mean: the estimate of the swarm's mean, if it has most of the new model's training. Without
             it the node serves one peer's weights, which lean to that peer's data.
         scores: the latest scores, and the finding that the swarm learns nothing more.
+        offsets: by which BatchNorm is corrected. They are the data's, so they fit any model of the
+            same training. The distance to the new model is never added to them.
     """
 
     mean: bool
     scores: bool
+    offsets: bool
 
 
 KEPT = {
-    Cause.NEWCOMER: Kept(mean=False, scores=True),
-    Cause.CATCH_UP: Kept(mean=True, scores=True),
-    Cause.ROLLBACK: Kept(mean=False, scores=True),
-    Cause.RESTORE: Kept(mean=False, scores=False),
-    Cause.PEERS_RESTORE: Kept(mean=False, scores=False),
-    Cause.COMMON_MODEL: Kept(mean=False, scores=True),
+    Cause.NEWCOMER: Kept(mean=False, scores=True, offsets=False),
+    Cause.CATCH_UP: Kept(mean=True, scores=True, offsets=True),
+    Cause.ROLLBACK: Kept(mean=False, scores=True, offsets=False),
+    Cause.RESTORE: Kept(mean=False, scores=False, offsets=False),
+    Cause.PEERS_RESTORE: Kept(mean=False, scores=False, offsets=False),
+    Cause.COMMON_MODEL: Kept(mean=False, scores=True, offsets=False),
 }

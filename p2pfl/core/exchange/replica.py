@@ -187,6 +187,8 @@ class Replica:
 
     def drift(self) -> Estimate | None:
         """Return what the next cycle's steps subtract; see `UpdateRule.push`."""
+        if (norms := self.rule.batch_norm) is not None:
+            norms.begin_cycle(self.x, self.age)
         return self.rule.push(self.mixes)
 
     def pace(self, now: float) -> float:
@@ -314,6 +316,9 @@ class Replica:
         self.staleness.time.on_replaced()
         self.age = min(age, AGE_MAX)
         self.rule.reset(self.mixes)
+        if (norms := self.rule.batch_norm) is not None:
+            keeps = KEPT[cause].offsets
+            norms.on_replaced(weights, keeps_offsets=keeps, is_peers_model=cause.is_peers_model)
         self._version += 1
 
     def kept_share(self, others_age: int, *, has_slept: bool = False) -> float:

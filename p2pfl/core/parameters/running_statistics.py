@@ -19,6 +19,10 @@ _EPSILON, _MOMENTUM = 1e-5, 0.1  # torch's defaults
 _WINDOW_STEPS = 50
 _CLEARLY_DIFFERENT = 0.08
 """For `StatisticsWatch`, which only estimates the `spread`, and does so from the first step on."""
+UNCORRECTED = (
+    "the members' BatchNorm statistics differ, and are not corrected here, so the result may score "
+    "poorly; train by epochs, which corrects them, or use GroupNorm"
+)
 
 
 def spread(layout: Layout, common: Vector, offset: Vector) -> float:
@@ -42,11 +46,18 @@ class StatisticsWatch:
 
     There a member's own batches pull the statistics away, and its peers pull them back. So the part
     of its own movement that does not last shows how far its data are from theirs.
+
+    Args:
+        warn: is called whenever they are found to differ.
+        offsets: returns by how much a correction moves the own batches' statistics already.
     """
 
-    def __init__(self, layout: Layout, warn: Callable[[str], None]) -> None:
+    def __init__(
+        self, layout: Layout, warn: Callable[[], None], offsets: Callable[[], Vector] | None = None
+    ) -> None:
         self.span = slice(layout.trained_size, layout.size)
         self._warn = warn
+        self._offsets = offsets
         self._layout = layout
         self._unmixed: Vector | None = None  # where its own steps alone would have led
         self._steps = self._windows_apart = 0
@@ -55,14 +66,12 @@ class StatisticsWatch:
     def record(self, start: Vector, moved: Vector, steps: int) -> None:
         """Take the statistics before some steps, and how those steps have moved them."""
         if self._unmixed is not None and self._steps >= _WINDOW_STEPS:
-            found = spread(self._layout, start, (self._unmixed - start) / self._pull)
+            offset = (self._unmixed - start) / self._pull
+            found = spread(self._layout, start, offset - (self._offsets() if self._offsets else 0))
             self._windows_apart = self._windows_apart + 1 if found > _CLEARLY_DIFFERENT else 0
             self._unmixed, self._steps, self._pull = None, 0, 0.0
         self._unmixed = (start if self._unmixed is None else self._unmixed) + moved
         self._steps += steps
         self._pull += 1 - (1 - _MOMENTUM) ** steps
         if self._windows_apart > 1:  # a single window may have a newcomer's catch-up
-            self._warn(
-                "the members' BatchNorm statistics differ, so the result may score poorly; train "
-                "by epochs, which corrects them, or use GroupNorm"
-            )
+            self._warn()

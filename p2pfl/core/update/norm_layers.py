@@ -1,10 +1,39 @@
-"""What a run by epochs needs of a learner's norm layers, to correct or to freeze them."""
+"""What gossip and runs by epochs need of a learner's norm layers, to correct or freeze them."""
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
+
+_SLOPE_MAX = 10
+"""The pooled variance follows that of a batch, but not if the batch has next to none of it."""
+FREEZING_MAY_HELP = (
+    "If they have separate classes or unlike sensors, train.freeze_batchnorm = true may score "
+    "higher, but it can ruin a run with raw inputs, a deep network or a high learning rate; "
+    "compare both"
+)
+BYPASSED = (
+    "the members' BatchNorm statistics differ, but a layer runs where it cannot be corrected, as "
+    "in TorchScript, torch.func, a compiled subclass or a kernel of its own, so the result may "
+    "score poorly; try train.freeze_batchnorm = true, unless that layer only belongs to an "
+    "averaged copy"
+)
+
+
+def correction_towards(mean: NDArray[Any], variance: NDArray[Any], own: NDArray[Any]) -> Vector:
+    """Return the rows of `BatchNorms.correct_by`; all arguments are (channels,).
+
+    Args:
+        mean, variance: the pooled ones, where the own batches have a mean of 0 and a variance of 1.
+        own: the deviations of those batches.
+    """
+    scale, slope = variance**-0.5, np.minimum(variance, _SLOPE_MAX)
+    intercept = np.nan_to_num((variance - slope) * own**2)
+    return np.array([-mean * scale, scale, slope, intercept], np.float32)
 
 
 class BatchNorms(Protocol):
@@ -40,6 +69,10 @@ class NormLayers(Protocol):
     @property
     def batch_norms(self) -> BatchNorms | None:
         """Those of them that can be corrected."""
+
+    @property
+    def places(self) -> NDArray[np.intp]:
+        """Where their means and deviations lie in the shared statistics, (2, channels), else -1."""
 
     @property
     def can_freeze(self) -> bool:

@@ -1,4 +1,4 @@
-"""What a run by epochs needs of a learner's optimizers."""
+"""What a run by epochs, and frozen BatchNorm in gossip, need of a learner's optimizers."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ class OptimizerWatch(Protocol):
         unshared: the name of such an optimizer whose scaling members cannot share; else empty.
         measures_gradients: have them note the usual norm of their gradients.
         clips_gradients: have them centre and clip by that norm instead, while BatchNorm is frozen.
+        first_gradients: an optimizer that is clipped from its start goes by the mean of so many.
         has_seen_steps: false if all steps so far were compiled, or written by hand.
     """
 
@@ -22,6 +23,7 @@ class OptimizerWatch(Protocol):
     unshared: str
     measures_gradients: bool
     clips_gradients: bool
+    first_gradients: int
     has_seen_steps: bool
 
     def reset(self) -> None:

@@ -18,16 +18,18 @@ A cycle has K local steps at the learning rate eta:
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.halves import Estimate, Halves, lent
 from p2pfl.core.update.base import Base, Delta
+from p2pfl.core.update.batch_norm import BatchNormStage
 from p2pfl.core.update.ceiling import Ceiling
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.momentum import Momentum, MomentumUpdate, OwnSteps, QuasiGlobalMomentum
@@ -38,6 +40,7 @@ from p2pfl.core.wire.messages import Body, Packet
 
 if TYPE_CHECKING:
     from p2pfl.core.update.moments import SharedMoments
+    from p2pfl.core.update.norm_control import NormControl
 
 
 def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -> UpdateRule:
@@ -73,7 +76,20 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
         shared_moments=learner.moments if config.shares_moments else None,
+        # inside the model: BatchNorm normalises as if its batches were those of all members
+        batch_norm=_batch_norm_stage(config, learner, saved),
     )
+
+
+def _batch_norm_stage(
+    config: NodeConfig, learner: LearnerTraits, saved: SavedTerms
+) -> BatchNormStage | None:
+    if (control := learner.norm_control) is None or not config.treats_batchnorm:
+        return None
+    freezes = not config.train.is_auto("freeze_batchnorm") and control.layers.can_freeze
+    if not freezes and control.layers.batch_norms is None:
+        return None
+    return BatchNormStage(control, learner.layout, saved.learner, saved.age, freezes=freezes)
 
 
 @dataclass(kw_only=True)
@@ -93,6 +109,7 @@ class UpdateRule:
     ceiling: Ceiling = field(default_factory=Ceiling)
     correction: DriftCorrection | None = None
     shared_moments: SharedMoments | None = None
+    batch_norm: BatchNormStage | None = None
     factors: Factors = field(default_factory=Factors)
     _resets: int = 0
     _push: Estimate | None = None
@@ -107,12 +124,13 @@ class UpdateRule:
             "momentum": self.momentum.is_on,
             "correction": self.correction,
             "shared_moments": self.shared_moments,
+            "batchnorm": self.batch_norm,
         }
         return [name for name, stage in stages.items() if stage]
 
     @property
     def _stages(self) -> Iterator[Stage]:
-        stages = self.data_share, self.schedule, self.momentum, self.correction
+        stages = self.data_share, self.schedule, self.momentum, self.correction, self.batch_norm
         return filter(None, stages)
 
     # --- a cycle ---------------------------------------------------------------------------------
@@ -151,6 +169,8 @@ class UpdateRule:
         for stage in self._stages:
             stage.adjust(factors, swarm)
         self.momentum.estimate.beta = factors.beta
+        if self.batch_norm is not None:
+            delta = self.batch_norm.admitted(delta)
         return delta if factors.share == 1 else _Scaled(delta, factors.share)
 
     def add(
@@ -169,6 +189,8 @@ class UpdateRule:
             mixes: how many exchanges have changed x.
         """
         estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
+        if self.batch_norm is not None:
+            self.batch_norm.on_added(delta)
         m_learns = self.momentum.end_cycle(mixes)
         of_correction = None if correction is None else correction.begin_update(rates * share)
         if not estimate.beta:
@@ -203,12 +225,16 @@ class UpdateRule:
         found = self.schedule.extensions(body, request, now)
         if self.correction is not None:
             found |= self.correction.extensions(body, request, now)
+        if self.batch_norm is not None:
+            found |= self.batch_norm.extensions(body, request, now)
         return found
 
     def on_packet(self, packet: Packet, now: float) -> None:
         """See `Stage`; the other stages read no packets."""
         self.schedule.on_packet(packet, now)
         self.momentum.on_packet(packet, now)
+        if self.batch_norm is not None:
+            self.batch_norm.on_packet(packet, now)
 
     def pace(self, now: float) -> float:
         """Return the local steps per second; 0 unless the node learns from flows."""
@@ -229,7 +255,8 @@ class UpdateRule:
             entries |= stage.saved()
         if not has_room:
             entries["previous"] = None  # which costs a restart one cycle of momentum
-        return {**entries, "rates": self.schedule.rates}
+        small = {"learner": self.batch_norm.learner_state()} if self.batch_norm else {}
+        return {**entries, **small, "rates": self.schedule.rates}
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +279,7 @@ class LearnerTraits(Protocol):
     is_plain_sgd: bool
     samples: int
     moments: SharedMoments | None
+    norm_control: NormControl | None
     schedule: SharedSchedule | None
 
 
@@ -269,6 +297,14 @@ class SavedTerms(Protocol):
     @property
     def correction(self) -> Vector | None:
         """See `DriftCorrection.term`."""
+
+    @property
+    def age(self) -> int:
+        """Of the model."""
+
+    @property
+    def learner(self) -> Mapping[str, NDArray[Any]]:
+        """Has that of `BatchNormStage.learner_state`."""
 
     @property
     def rates(self) -> tuple[float, float] | None:

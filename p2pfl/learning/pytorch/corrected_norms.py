@@ -18,8 +18,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import numpy as np
@@ -80,6 +80,18 @@ class CorrectedNorms:
         for one in self._corrected:
             one.hooks.close()
         self._has_hooks = False
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """Give a block that is corrected as usual, but whose batches are those of another model."""
+        sums = [one.sums for one in self._corrected]
+        for one in self._corrected:
+            one.sums = torch.zeros_like(one.sums)
+        try:
+            yield
+        finally:
+            for one, own in zip(self._corrected, sums, strict=True):
+                one.sums = own
 
     def take_statistics(self) -> Vector:
         """See `BatchNorms`."""

@@ -26,8 +26,12 @@ class FrozenGradients:
         self._sum_and_count: Tensor | None = None
 
     @torch.no_grad()
-    def before_step(self, optimizer: Any, *, clips: bool) -> None:
-        """Add the gradient's norm to the mean so far, or centre it and clip it by that mean."""
+    def before_step(self, optimizer: Any, *, clips: bool, first: int = 1) -> None:
+        """Add the gradient's norm to the mean so far, or centre it and clip it by that mean.
+
+        Args:
+            first: the mean takes in at least so many gradients, even if they are clipped.
+        """
         found = (one.grad for one in parameters_of(optimizer))
         if not (gradients := [one for one in found if one is not None and not one.is_sparse]):
             return
@@ -44,7 +48,7 @@ class FrozenGradients:
         known = norm.new_zeros(2) if self._sum_and_count is None else self._sum_and_count.to(norm)
         counts = norm.isfinite() & (norm > 0)
         if clips:
-            counts &= known[1] == 0  # a new optimizer goes by its first gradient
+            counts &= known[1] < first
             factor = (_TIMES_USUAL * known[0] / known[1] / norm).nan_to_num(1.0).clamp(max=1)
             for one in gradients:
                 one.mul_(factor.to(one.device))

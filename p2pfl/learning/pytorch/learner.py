@@ -18,7 +18,7 @@ import math
 import statistics
 import time
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -34,6 +34,7 @@ from p2pfl.core.cycle.cues import Cues, cues_for
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import Plan, private_plan
+from p2pfl.core.update.norm_control import NormControl
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, is_empty
@@ -70,6 +71,7 @@ from p2pfl.support.pages import trim_heap
 
 if TYPE_CHECKING:
     from p2pfl.learning.private.private import Mechanism
+    from p2pfl.learning.pytorch.corrected_norms import CorrectedNorms
     from p2pfl.learning.pytorch.private import PrivateBackward
 
 log = logging.getLogger(__name__)
@@ -168,6 +170,8 @@ class TorchLearner(Learner):
         self.optimizer_watch = self._watch = TorchOptimizerWatch(
             lambda: [self._optimizer.inner], self._weights.parameters
         )
+        if self.norm_layers is not None:
+            self.norm_control = NormControl(self.norm_layers, self._watch)
         self._rng = np.random.default_rng((seed, 1))
         self._order_rng = np.random.default_rng(seed)
         check_test = partial(self._device.run, self._checked, parts.test, "test_data()")
@@ -327,12 +331,11 @@ class TorchLearner(Learner):
         rates = []
         losses = []
         pushed = 0.0
-        norms = self._weights.norm_layers and self._weights.norm_layers.batch_norms
         try:
             with (
                 seeded(int(self._rng.integers(1 << 63)), self._device.device),
                 self._device.allocating(*_MOMENTS),
-                norms.meter.confined() if norms else nullcontext(),
+                self._training_norms(),
             ):
                 for done in range(1, steps + 1):
                     optimizer.follow_plan(done - 1)
@@ -372,6 +375,24 @@ class TorchLearner(Learner):
         self._capture(private)
         return replace(update, pushed=pushed)
 
+    @property
+    def _batch_norms(self) -> CorrectedNorms | None:
+        layers = self._weights.norm_layers
+        return None if layers is None else layers.batch_norms
+
+    @contextmanager
+    def _training_norms(self) -> Iterator[None]:
+        """Correct, freeze and measure norm layers only for the length of some steps."""
+        control, norms = self.norm_control, self._batch_norms
+        try:
+            if control is not None:
+                control.follow()
+            with norms.meter.confined() if norms else nullcontext():
+                yield
+        finally:
+            if control is not None:
+                control.suspend()
+
     def _follow_teacher(self) -> None:
         teacher, known = self._teacher, self._distillation
         if teacher is not None and known is not None and known.teacher.weights is teacher.weights:
@@ -389,7 +410,9 @@ class TorchLearner(Learner):
             with device.autocast():
                 return forward()
         seed = int(self._rng.integers(1 << 63))
-        with seeded(seed, device.device), device.autocast():  # each block caches its weights
+        unrecorded = self._batch_norms.unrecorded() if self._batch_norms else nullcontext()
+        # each block of autocast caches its weights
+        with seeded(seed, device.device), device.autocast(), unrecorded:
             odds = self._distillation.odds(forward)
         with seeded(seed, device.device), device.autocast():
             return with_odds(forward(), odds)

@@ -29,6 +29,7 @@ class TorchOptimizerWatch:
         self.decay_factor = 1.0
         self.is_adaptive = next((kinds.is_adaptive(unwrapped(one)) for one in optimizers()), None)
         self.unshared = ""
+        self.first_gradients = 1
         self.measures_gradients = self.clips_gradients = self.has_seen_steps = False
         self._optimizers = optimizers
         self._shared = shared
@@ -43,7 +44,9 @@ class TorchOptimizerWatch:
             known = self._groups[optimizer] = _Groups(optimizer, self._shared())
         self.has_seen_steps = True
         if self.measures_gradients:
-            known.gradients.before_step(optimizer, clips=self.clips_gradients)
+            known.gradients.before_step(
+                optimizer, clips=self.clips_gradients, first=self.first_gradients
+            )
         if self.decay_factor != 1:
             for at in known.decoupled:
                 self._decays.append((groups[at], decay := groups[at]["weight_decay"]))

@@ -6,8 +6,11 @@ The layers really are in that mode, since a model that is compiled already would
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
+from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import nn
 from torch.nn.modules.batchnorm import _BatchNorm, _NormBase
 
@@ -24,22 +27,21 @@ _REMAINING_MAX = 0.5
 class SharedNorms:
     """The `NormLayers` of a torch module."""
 
-    def __init__(self, buffers: Sequence[tuple[_NormBase, str]], *, can_freeze: bool) -> None:
-        self.can_freeze = can_freeze
-        self._buffers = buffers
-        self._layers = list(dict.fromkeys(layer for layer, _ in buffers))
+    def __init__(self, shared: Sequence[tuple[nn.Module, str]]) -> None:
+        self._buffers = [(layer, name) for layer, name in shared if isinstance(layer, _NormBase)]
+        self._layers = list(dict.fromkeys(layer for layer, _ in self._buffers))
+        self.can_freeze = set(shared) == set(product(self._layers, STATISTICS))
         self._frozen = [_StayInEvalMode(layer) for layer in self._layers]
         batch_norms = [layer for layer in self._layers if isinstance(layer, _BatchNorm)]
         self.batch_norms = CorrectedNorms(batch_norms) if batch_norms else None
+        self.places = _places_of(batch_norms, shared)
         self._marked: list[tuple[Vector, int]] = []
         self._as_frozen: object = None
 
     @classmethod
     def among(cls, buffers: Sequence[tuple[nn.Module, str]]) -> SharedNorms | None:
         """Find the layers of the shared buffers; None if none is a norm layer of torch's."""
-        known = [(layer, name) for layer, name in buffers if isinstance(layer, _NormBase)]
-        expected = {(layer, name) for layer, _ in known for name in STATISTICS}
-        return cls(known, can_freeze=set(buffers) == expected) if known else None
+        return cls(buffers) if any(isinstance(layer, _NormBase) for layer, _ in buffers) else None
 
     @property
     def warm_up_batches(self) -> float:
@@ -90,6 +92,17 @@ class SharedNorms:
     def _state(self) -> list[tuple[bool, int]]:
         pairs = ((layer, getattr(layer, name)) for layer in self._layers for name in STATISTICS)
         return [(layer.training, 0 if one.is_inference() else one._version) for layer, one in pairs]
+
+
+def _places_of(layers: Sequence[Any], shared: Sequence[tuple[nn.Module, str]]) -> NDArray[np.intp]:
+    """See `NormLayers.places`; `shared` has the buffers in the layout's order."""
+    sizes = [getattr(layer, name).numel() for layer, name in shared]
+    found = dict(zip(shared, np.split(np.arange(sum(sizes)), np.cumsum(sizes)[:-1]), strict=True))
+    rows = [
+        [found.get((one, name), np.full(len(one.running_mean), -1)) for name in STATISTICS]
+        for one in layers
+    ]
+    return np.concatenate([np.empty((2, 0), np.intp), *rows], axis=1)
 
 
 class _StayInEvalMode:

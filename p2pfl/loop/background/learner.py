@@ -13,7 +13,7 @@ import logging
 import math
 from collections.abc import Callable
 from concurrent.futures import CancelledError
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from queue import Empty
 from typing import TYPE_CHECKING, Any
@@ -28,6 +28,7 @@ from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.parameters.settings import CLASSES, Kind, Setting, brief
 from p2pfl.core.update.base import Movement
+from p2pfl.core.update.norm_control import NormControl
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError
 from p2pfl.loop.background.arrays import ArrayWeights
@@ -60,6 +61,7 @@ class LoopLearner(Learner):
 
     Attributes:
         has_peers, has_met_peers: kept up to date by the node's thread.
+        followed_norms: the `norm_control` while gossip is in charge of the layers.
         notes: further entries of its `state`.
         describe: returns the `notes` that say how the model is built, in a run with an end.
     """
@@ -74,6 +76,7 @@ class LoopLearner(Learner):
         self.layout, self.summary, self.samples = weights.layout, weights.summary, samples
         self.is_lean, self.lends_model = False, weights.is_viewable
         self.has_peers = self.has_met_peers = False
+        self.followed_norms: NormControl | None = None
         self.notes: dict[str, NDArray[Any]] = {}
         self.describe: Callable[[], State] = dict
         self.weights = weights
@@ -111,6 +114,8 @@ class LoopLearner(Learner):
         from p2pfl.loop.watching.optimizers import LoopOptimizers
 
         self.is_lean, self.norm_layers = self.layout.size > PART_VALUES, weights.norm_layers
+        if self.norm_layers is not None:
+            self.norm_control = NormControl(self.norm_layers)
         self.contract = Contract(weights, optimizers, self.schedule, lambda: not self.has_met_peers)
         if optimizers:
             self._optimizers = LoopOptimizers(self.contract.optimizers)
@@ -171,8 +176,13 @@ class LoopLearner(Learner):
 
     def load(self, mixed: GossipState) -> None:
         """Set the loop's model to the node's weights; requires that the node has all its steps."""
-        self._copy.load(mixed)
+        with self._writing():
+            self._copy.load(mixed)
         self.weights.hold()
+
+    def _writing(self) -> AbstractContextManager[None]:
+        """Give a block in which the node may write the model's running statistics."""
+        return nullcontext() if self.followed_norms is None else self.followed_norms.suspended()
 
     def accept_step(self, *, may_be_partial: bool) -> bool:
         """Return whether a call of `Swarm.step` counts; Opacus may split a batch over several."""
@@ -219,7 +229,7 @@ class LoopLearner(Learner):
             self._hand_over(mixed)
         elif has_changed := self._cues.take_flows():
             self.weights.wait()  # before the cost is timed
-            with self._cues.work:
+            with self._cues.work, nullcontext() if self.weights.is_exact else self._writing():
                 self._copy.refresh(mixed.x, has_changed)
 
     def _is_due(self, mixed: GossipState) -> bool:
@@ -338,8 +348,12 @@ class LoopLearner(Learner):
         self.weights.wait()  # before the cost is timed
         self._loss = float(self._loss)
         self._cues.take_flows()  # it goes on from the node's weights, which have them
-        with self._cues.work:
-            self._copy.hand_over(mixed, is_alone=not self.has_peers, keeps_own=keeps_own)
+        # frozen statistics are the node's, even if the loop is alone and has written others
+        is_frozen = self.followed_norms is not None and self.followed_norms.plan.is_frozen
+        with self._cues.work, self._writing():
+            self._copy.hand_over(
+                mixed, is_alone=not (self.has_peers or is_frozen), keeps_own=keeps_own
+            )
         self._handed_at, self._queued_before = self._clock(), self._queued_s()
 
     def _accept(self, z: list[Vector]) -> bool:

@@ -12,9 +12,10 @@ from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, WATCH_S, NodeThread
+from p2pfl.loop.gossip.norms import LoopNorms
 from p2pfl.loop.protocol import Checked, CloseCause, Loop
 from p2pfl.loop.script_model import Holds, ScriptModel
-from p2pfl.node.config_checks import idle_without_epochs
+from p2pfl.node.config_checks import idle_in_gossip
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.spool import tell
 from p2pfl.support.text import one_line
@@ -60,7 +61,8 @@ class GossipLoop(Loop):
         self._told_of_age = -1
         self._first_steps = self._told_at_steps = self._state.own_steps
         # told with the first step, since a script may still call `Swarm.epochs` until then
-        self._idle_keys = idle_without_epochs(thread.node.config)
+        self._idle_keys = idle_in_gossip(thread.node.config, learner)
+        self._norms = LoopNorms(learner, self._state.rule.batch_norm)
 
     @property
     def provenance(self) -> Provenance:
@@ -88,7 +90,9 @@ class GossipLoop(Loop):
             if self._thread.is_running:
                 self._model.on_step()
                 self._advance(1, loss)
+                self._norms.follow()
             else:
+                self._norms.close()
                 self.on_steps(1)
 
     def await_private_step(self) -> bool:
@@ -120,6 +124,7 @@ class GossipLoop(Loop):
     def settle(self) -> None:
         """Make the node's weights and the program's the same, for a run by epochs to start from."""
         self.put_back()
+        self._norms.close()
         learner, edits = self._learner, self._learner.edits()
         if not (self._thread.is_running and learner.flush(self._state, SYNC_TIMEOUT_S)):
             return
@@ -167,6 +172,7 @@ class GossipLoop(Loop):
         return await self._keeper.frozen_model(name or self._name_of_result())
 
     def _show(self, kept: Checkpoint) -> Any:
+        self._norms.suspend()  # the script may recalibrate what it is shown
         return self._model.show(kept, is_earlier=not kept.provenance.has_mean)
 
     def show_to_trainer(self) -> None:
@@ -192,6 +198,7 @@ class GossipLoop(Loop):
     def close(self, cause: CloseCause, *, sync: bool) -> None:
         """See `Loop`."""
         self._model.is_final = True
+        self._norms.close()
         try:
             if sync and self._thread.is_running:
                 self.put_back()

@@ -22,7 +22,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.initial import UNRELATED
-from p2pfl.core.parameters.running_statistics import StatisticsWatch
+from p2pfl.core.parameters.running_statistics import UNCORRECTED, StatisticsWatch
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.lockstep import wording
@@ -127,7 +127,7 @@ def lockstep_config(config: DeviceConfig, share: Share, result: str | None) -> D
     if config.train.weighting != "equal" and not config.train.is_auto("weighting"):
         log.warning("train.weighting does nothing in lockstep, where all members count equally")
     of_gossip = "preset gossip.partner_rule gossip.mixing_rule gossip.staleness_rule"
-    idle = idle_warnings(config, [(of_gossip, "in lockstep")])
+    idle = idle_warnings(config, [(f"{of_gossip} train.freeze_batchnorm", "in lockstep")])
     for warning in (*idle, *idle_without_epochs(config)):
         log.warning("%s", warning)
     return config.model_copy(update={"stop": stop.model_copy(update={"members": share.members})})
@@ -178,7 +178,8 @@ class LockstepLoop(Loop):
         self._clock = thread.node.clock
         self._optimizers = [getattr(one, "optimizer", one) for one in share.optimizers]
         self._contract = learner.contract
-        self._statistics = StatisticsWatch(self._weights.layout, thread.node.progress.warn_once)
+        warn = thread.node.progress.warn_once
+        self._statistics = StatisticsWatch(self._weights.layout, lambda: warn(UNCORRECTED))
         self._round = RoundSteps(self._contract, adds_by_default=share.adds_by_default)
         self._remainder = Remainder(self._weights.layout)
         self._start: Vector | None = None  # None while it is x

@@ -121,5 +121,5 @@ class Checkpointer:
             self._has_large_moments = not self.pace.has_room(sum(a.nbytes for a in state.values()))
         if self._has_large_moments and not saved.is_last:
             state = self.learner.state_without_moments()
-        store.save(replace(saved, learner=state))
+        store.save(replace(saved, learner={**state, **saved.learner}))
         return sum(array.nbytes for array in (saved.mean, *state.values()) if array is not None)

@@ -113,9 +113,9 @@ class Trainer:
                 self.state, self.neighbours, self.executor, self.recorder, self.clock
             )
         if (layout := self.learner.layout).size > layout.trained_size:
-            from p2pfl.core.parameters.running_statistics import StatisticsWatch
+            from p2pfl.node.training.statistics import statistics_watch
 
-            self._statistics = StatisticsWatch(layout, self.progress.warn_once)
+            self._statistics = statistics_watch(layout, self.state.rule, self.progress.warn_once)
         self._rollback = Rollback(
             config=self.config,
             state=self.state,

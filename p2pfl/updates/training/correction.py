@@ -10,7 +10,7 @@ alone until they do. From then on they stay corrected, since a switch may compil
 from __future__ import annotations
 
 from p2pfl.core.parameters.running_statistics import DIFFERENT
-from p2pfl.core.update.norm_layers import BatchNorms
+from p2pfl.core.update.norm_layers import BYPASSED, FREEZING_MAY_HELP, BatchNorms
 from p2pfl.node.components import Components
 from p2pfl.updates.replication.handoff import Handoff
 from p2pfl.updates.rules.local.norm_correction import NormCorrection
@@ -26,15 +26,7 @@ _BYTES_SHARE = 0.08
 _NEGLIGIBLE = 0.2
 """The correction's `length` stays below this while the members' statistics agree."""
 _TRY_FREEZING = (
-    "the members' BatchNorm statistics differ much, and are corrected. If they have separate "
-    "classes or unlike sensors, train.freeze_batchnorm = true may score higher, but it can ruin a "
-    "run with raw inputs, a deep network or a high learning rate; compare both"
-)
-_BYPASSED = (
-    "the members' BatchNorm statistics differ, but a layer runs where it cannot be corrected, as "
-    "in TorchScript, torch.func, a compiled subclass or a kernel of its own, so the result may "
-    "score poorly; try train.freeze_batchnorm = true, unless that layer only belongs to an "
-    "averaged copy"
+    f"the members' BatchNorm statistics differ much, and are corrected. {FREEZING_MAY_HELP}"
 )
 _OLDER = (
     "an input of BatchNorm is constant at a member of release 0.14, so the saved model may have "
@@ -94,7 +86,7 @@ class Correction:
             return
         self._layers.correct_by(correction)
         if self._layers.is_bypassed:
-            self._node.progress.warn_once(_BYPASSED)
+            self._node.progress.warn_once(BYPASSED)
         if self._rule.spread(correction) > DIFFERENT:
             self._node.progress.warn_once(_TRY_FREEZING)
 

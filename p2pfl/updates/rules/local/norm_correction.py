@@ -22,6 +22,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
+from p2pfl.core.update.norm_layers import correction_towards
 from p2pfl.updates.rules.model.common import WEIGHT_MAX
 from p2pfl.updates.rules.model.update import BatchStatistics
 
@@ -33,8 +34,6 @@ _TIMES_DRIFT = 3
 """In squares. With 1, a raw table with disjoint classes still lost three points in a long run."""
 _LARGE, _TIMES_CHANNEL_DRIFT = 0.5, 20
 """A channel that differs by more than both is corrected in full, even if its layer agrees."""
-_SLOPE_MAX = 10
-"""The pooled variance follows that of a batch, but not if the batch has next to none of it."""
 _DISTANCE_MAX = 100
 _RATIO_MAX = 32
 """Of a mean to its deviation. Beyond it, float16 misses the mean by over 1 % of the deviation."""
@@ -108,9 +107,7 @@ class NormCorrection:
             weights = list(shares.values())
             mean = np.average(means, 0, weights)
             variance = np.average(deviations**2 + (means - mean) ** 2, 0, weights)
-        scale, slope = variance**-0.5, np.minimum(variance, _SLOPE_MAX)
-        intercept = np.nan_to_num((variance - slope) * own**2)
-        return np.array([-mean * scale, scale, slope, intercept], np.float32)
+        return correction_towards(mean, variance, own)
 
     def spread(self, correction: Vector) -> float:
         """Return the share of the variance that is due to the correction, in the worst layer."""
