@@ -4,6 +4,7 @@
     python benchmarks/harm.py --mode gossip         the same, against plain gossip
     python benchmarks/harm.py --mode long           task files and loops in long runs of gossip
     python benchmarks/harm.py --mode long --optimizers momentum adam adamw
+    python benchmarks/harm.py --mode long --batchnorm      against train.freeze_batchnorm = false
     python benchmarks/harm.py --mode absence        a member departs, is starved or stalls
     python benchmarks/harm.py --mode absence --faults starved stalls
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
@@ -39,6 +40,7 @@ from typing import Any
 
 import torch
 from _harm.absences import absence, draw_absence
+from _harm.batchnorm import draw_norms, with_norms
 from _harm.draws import draw
 from _harm.gossip_draws import OPTIMIZERS, draw_long
 from _harm.gossip_runs import gossip
@@ -55,12 +57,13 @@ REMEDIES_OFF = {
     "epochs": ["train.common_steps=false", "train.freeze_batchnorm=false"],
     "gossip": ["train.momentum=0"],  # which turns the other stages of the update rule off too
     "long": ["train.momentum=0", "train.drift_correction=false"],
+    "batchnorm": ["train.freeze_batchnorm=false"],
     "absence": ["train.keep_classes=false"],
 }
 WEAK_MEMBERS = {"starved": draw_starved, "stalls": draw_stalling}
 FAULTS = {"departure": "absence", **{one: one for one in WEAK_MEMBERS}}
 """Those of --mode absence, each with the mode of its own search."""
-TASK_FILES = {"long": draw_long, "absence": draw_absence, **WEAK_MEMBERS}
+TASK_FILES = {"long": draw_long, "batchnorm": draw_norms, "absence": draw_absence, **WEAK_MEMBERS}
 """The modes that draw task files instead of scripts."""
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 GAINS |= {"gain over plain": "beside plain", "own gain": "own accuracy"}
@@ -74,6 +77,8 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     script, seed = draw(number), 1000 * number + repeat
     if mode == "long":
         return gossip(draw_long(number), seed, keys)
+    if mode == "batchnorm":
+        return with_norms(draw_norms(number), seed, keys)
     if mode == "absence":
         return absence(draw_absence(number), seed, keys)
     if (fault := mode.removesuffix(", dead")) in WEAK_MEMBERS:
@@ -165,6 +170,7 @@ def _loss(row: dict[str, Any]) -> float:
 
 def _command(number: int, options: argparse.Namespace) -> str:
     mode = ["absence", "--faults", *options.faults] if options.faults else [options.mode]
+    mode = ["long", "--batchnorm"] if options.batchnorm else mode
     words = ["--first", str(number), "--count", "1", "--mode", *mode]
     words += ["--commit", options.commit] if options.commit else []
     words += ["--set", *options.set] if options.set else []
@@ -176,11 +182,12 @@ def parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--mode", choices=REMEDIES_OFF, default="epochs")
+    add("--mode", choices=[one for one in REMEDIES_OFF if one != "batchnorm"], default="epochs")
     add("--first", type=int, default=1000, help="the number of the first script")
     add("--count", type=int, default=60, help="so many scripts that pooled training learns")
     add("--optimizers", nargs="+", choices=OPTIMIZERS, help="of --mode long; others are skipped")
     add("--faults", nargs="+", choices=FAULTS, help="of --mode absence; by default each in turn")
+    add("--batchnorm", action="store_true", help="with --mode long, draw networks that have it")
     add("--repeat-above", type=float, default=2, metavar="POINTS", help="repeat larger losses")
     add("--repeats", type=int, default=3, help="on so many further seeds")
     add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="configure the nodes")
@@ -194,6 +201,10 @@ def parse() -> argparse.Namespace:
         parser.error("--optimizers needs --mode long")
     if options.faults and options.mode != "absence":
         parser.error("--faults needs --mode absence")
+    if options.batchnorm and options.mode != "long":
+        parser.error("--batchnorm needs --mode long")
+    if options.batchnorm:
+        options.mode = "batchnorm"
     return options
 
 

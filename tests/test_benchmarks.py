@@ -236,6 +236,24 @@ def test_a_drawn_weak_member_runs_also_on_a_release_without_the_fault(
     assert all(accuracy > 40 for accuracy in figures.values())
 
 
+def test_the_search_with_batchnorm_compares_with_plain_layers(command, load, monkeypatch):
+    def measure(_checkout, _function, _number, _repeat, mode, keys):
+        assert mode == "batchnorm"
+        return {"accuracy": 70 if keys == ["train.freeze_batchnorm=false"] else 80}
+
+    monkeypatch.setattr(load("_shared.commit").Checkout, "call", measure)
+    assert command("harm --mode long --batchnorm --first 0 --count 2")["mean"]["gain"] == 10
+
+
+@pytest.mark.slow
+def test_a_drawn_network_with_batchnorm_learns_from_cameras(load):
+    if not load("_race.course").DEBIAN_DATA.exists():
+        pytest.skip("needs Debian's dataset-fashion-mnist")
+    norms = load("_harm.batchnorm")
+    swarm = norms.GossipDraw("torch", depth=1, devices=2, split="iid", step_s=0.05, cycles=25)
+    assert norms.with_norms(norms.NormDraw(swarm, "cameras", 0.1, 0), 1, [])["accuracy"] > 30
+
+
 @pytest.mark.slow
 def test_a_drawn_absence_runs_with_classes_of_each_devices_own(load, monkeypatch):
     if not load("_race.course").DEBIAN_DATA.exists():

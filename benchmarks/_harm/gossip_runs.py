@@ -57,18 +57,22 @@ def task_of(draw: GossipDraw) -> SimpleNamespace:
     return SimpleNamespace(batch_size=draw.batch_size, **data, **parts)
 
 
+def dealt_rows(draw: GossipDraw, seed: int) -> list[np.ndarray]:
+    """Return the training rows of each device."""
+    labels = rows_of("train", _TRAIN_ROWS)[1]
+    return shards(labels, draw.devices, parse_partition(draw.split), seed)
+
+
 def _training_of(draw: GossipDraw, seed: int) -> dict[str, Any]:
     """Return the keys of the scenario that say what is trained, and for how long."""
-    task, partition = task_of(draw), draw.split
-    labels = rows_of("train", _TRAIN_ROWS)[1]
-    dealt = shards(labels, draw.devices, parse_partition(draw.split), seed)
+    task, partition, dealt = task_of(draw), draw.split, dealt_rows(draw, seed)
     if draw.framework == "loop":
         from _harm.gossip_torch import loop_of
 
         program = loop_of(draw, task, dealt, seed)
         return {"program": program, "duration": {"seconds": draw.cycles * CYCLE_S}}
     if draw.is_regression:  # its rows are dealt by their classes all the same
-        owners = np.empty(len(labels), np.int64)
+        owners = np.empty(_TRAIN_ROWS, np.int64)
         for device, rows in enumerate(dealt):
             owners[rows] = device
         task.owners, partition = lambda: owners, "owners"
@@ -98,11 +102,16 @@ def gossip(draw: GossipDraw, seed: int, keys: Sequence[str]) -> Figures:
     "accuracy" is that of the last fifth, and "early accuracy" that of the first. "fall" is how far
     the last tenth lies below the best one. A regression scores 100 times R², but at least 0.
     """
-    trace = play(Scenario(**scenario_of(draw, seed, keys)))
+    return scores_of(scenario_of(draw, seed, keys), is_regression=draw.is_regression)
+
+
+def scores_of(scenario: dict[str, Any], *, is_regression: bool) -> Figures:
+    """Run the `Scenario` with these arguments, and return the figures of `gossip`."""
+    trace = play(Scenario(**scenario))
     if trace.deaths:
         raise RuntimeError(f"nodes have exited unexpectedly: {trace.deaths}")
     served = 100 * trace.accuracy[1:]
-    if draw.is_regression:
+    if is_regression:
         is_scored = trace.presence[1:] == Presence.UP
         served = np.where(is_scored, np.fmax(100 * (1 - trace.loss[1:]), 0), np.nan)
     served = served[~np.isnan(served).all(axis=1)]  # under churn, all may be away

@@ -73,9 +73,10 @@ def loop_of(
     @torch.no_grad()
     def report(swarm: p2pfl.Swarm, model: nn.Module) -> None:
         with swarm.mixed():
-            outputs = model(test_x)
+            outputs = model.eval()(test_x)
             accuracy = None if draw.is_regression else (outputs.argmax(1) == test_y).double().mean()
             swarm.report(accuracy, loss_of(outputs, test_y))
+        model.train()
 
     def program(rank: int, world_size: int) -> None:
         torch.manual_seed(seed)
