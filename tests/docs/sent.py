@@ -146,6 +146,8 @@ CLAIMS = [
         Refused: description
         Summary: columns label left_out negative reasons
         document: spec summary
+        extension: batchnorm
+        status: batchnorm
         extension: settings
         """,
     ),

@@ -29,7 +29,6 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.halves import Estimate, Halves, lent
 from p2pfl.core.update.base import Base, Delta
-from p2pfl.core.update.batch_norm import BatchNormStage
 from p2pfl.core.update.ceiling import Ceiling
 from p2pfl.core.update.correction import DriftCorrection
 from p2pfl.core.update.momentum import Momentum, MomentumUpdate, OwnSteps, QuasiGlobalMomentum
@@ -39,6 +38,7 @@ from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Body, Packet
 
 if TYPE_CHECKING:
+    from p2pfl.core.update.batch_norm import BatchNormStage
     from p2pfl.core.update.moments import SharedMoments
     from p2pfl.core.update.norm_control import NormControl
 
@@ -89,6 +89,8 @@ def _batch_norm_stage(
     freezes = not config.train.is_auto("freeze_batchnorm") and control.layers.can_freeze
     if not freezes and control.layers.batch_norms is None:
         return None
+    from p2pfl.core.update.batch_norm import BatchNormStage
+
     return BatchNormStage(control, learner.layout, saved.learner, saved.age, freezes=freezes)
 
 

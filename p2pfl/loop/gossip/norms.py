@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from typing import TYPE_CHECKING
 
-from p2pfl.core.update.batch_norm import BatchNormStage
 from p2pfl.loop.background.learner import LoopLearner
+
+if TYPE_CHECKING:
+    from p2pfl.core.update.batch_norm import BatchNormStage
 
 
 class LoopNorms:
