@@ -230,7 +230,7 @@ def test_a_drawn_weak_member_runs_also_on_a_release_without_the_fault(
     weak = load("_harm.weak_members")
     monkeypatch.setattr(weak, "FAULTS", ["starve"] * has_fault)
     swarm = weak.GossipDraw(depth=0, devices=3, split="own classes", step_s=0.025, cycles=40)
-    draw = weak.WeakMember(swarm, 0.1, 0.5, stall_s, is_relayed=True)
+    draw = weak.WeakMember(swarm, 0.1, 0.5, stall_s, is_relayed=True, gets_rows=has_fault)
     figures = weak.weak_member(draw, 1, [], is_dead=False)
     assert len(figures) == (2 if stall_s else 1)
     assert all(accuracy > 40 for accuracy in figures.values())

@@ -65,7 +65,8 @@ def draw_absence(number: int) -> Absence:
     )
 
 
-def _now() -> float:
+def virtual_now() -> float:
+    """Return the seconds of the running simulation."""
     try:
         return asyncio.get_running_loop().time()
     except RuntimeError:  # the simulation has not begun
@@ -107,10 +108,10 @@ def _give_data(task: Any, draw: Absence, rng: np.random.Generator) -> None:
         y = np.where(owner == 0, (y + 1) % 10, y)
 
     def train_data() -> tuple[np.ndarray, np.ndarray]:
-        here = arrives_s <= _now()
-        return (later_x if _now() > draw.at_s + 1 else x)[here], y[here]
+        here = arrives_s <= virtual_now()
+        return (later_x if virtual_now() > draw.at_s + 1 else x)[here], y[here]
 
-    task.train_data, task.owners = train_data, lambda: owner[arrives_s <= _now()]
+    task.train_data, task.owners = train_data, lambda: owner[arrives_s <= virtual_now()]
     task.test_data, task.reload_every_s = (test_x, test_y), 2
 
 

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
+from _harm.absences import virtual_now
 from _harm.gossip_draws import CYCLE_S, GossipDraw
 from _harm.gossip_runs import task_of
 from _shared.results import Figures, join_options
@@ -23,9 +24,10 @@ T = TypeVar("T")
 PLAIN = "gossip.staleness_rule=plain"
 CYCLES = 300
 """Of a healthy device. The fault begins after a third of them, and scores count after half."""
-_CYCLES_BETWEEN_STALLS = 25
-_CYCLES_PER_SCORE = 2
-"""Of a run with stalls, whose harm is brief. Other runs are scored a quarter as often."""
+_CYCLES_BETWEEN_STALLS = 15
+_CYCLES_PER_SCORE = 8
+"""A run with stalls is scored after every cycle instead, since their harm lasts only a few."""
+_ARRIVING_ROWS, _RELOADS = 8000, 15
 
 
 class WeakMember(NamedTuple):
@@ -35,6 +37,8 @@ class WeakMember(NamedTuple):
         cpu_share, every_s: as for the fault `starve`, unless it stalls.
         stall_s: the length of each stall; 0 if it is starved.
         is_relayed: all devices but the second are behind NATs.
+        gets_rows: a task's rows keep arriving, so nodes serve the model that trains on. Otherwise
+            they may serve the one from before the fault, which hides what training forgets.
     """
 
     swarm: GossipDraw
@@ -42,6 +46,7 @@ class WeakMember(NamedTuple):
     every_s: float = 3
     stall_s: float = 0
     is_relayed: bool = False
+    gets_rows: bool = False
 
     @property
     def cycle_s(self) -> float:
@@ -51,7 +56,8 @@ class WeakMember(NamedTuple):
     def __str__(self) -> str:
         starved = f"runs for {self.cpu_share:.0%} of every {self.every_s:g} s"
         fault = f"stalls for {self.stall_s:g} s" if self.stall_s else starved
-        return f"{self.swarm}{', behind a relay' * self.is_relayed}; one {fault}"
+        more = ", behind a relay" * self.is_relayed + ", rows arrive" * self.gets_rows
+        return f"{self.swarm}{more}; one {fault}"
 
 
 def draw_starved(number: int) -> WeakMember:
@@ -80,13 +86,14 @@ def draw_starved(number: int) -> WeakMember:
         cpu_share=pick(0.01, 0.03, 0.03, 0.1, 0.3),
         every_s=pick(0.1, 1, 3, 3, 10),
         is_relayed=pick(False, False, False, True),
+        gets_rows=pick(False, True) and framework != "loop",
     )
 
 
 def draw_stalling(number: int) -> WeakMember:
-    """Return the swarm of `draw_starved`, with stalls of 10 to 60 cycles."""
+    """Return the swarm of `draw_starved`, with stalls of 20 to 60 cycles."""
     draw, rng = draw_starved(number), np.random.default_rng([number, 4])
-    return draw._replace(stall_s=round(float(rng.choice([10, 35, 35, 60])) * draw.cycle_s, 3))
+    return draw._replace(stall_s=round(float(rng.choice([20, 35, 35, 60])) * draw.cycle_s, 3))
 
 
 def _pauses(since_s: float, until_s: float, pause_s: float, run_s: float) -> list[dict[str, Any]]:
@@ -107,13 +114,25 @@ def _faults(draw: WeakMember, since_s: float, until_s: float) -> list[dict[str, 
     return _pauses(since_s, until_s, every_s - run_s, run_s)
 
 
-def _training(swarm: GossipDraw, seed: int, score_every_s: float) -> dict[str, Any]:
+def _let_rows_arrive(task: Any, seconds: float, rng: np.random.Generator) -> None:
+    """Have a tenth of the rows arrive during the run."""
+    x, y, owners = (one[:_ARRIVING_ROWS] for one in (*task.train_data, task.owners))
+    arrives_s = rng.uniform(-9 * seconds, seconds, len(y))
+    task.train_data = lambda: (x[arrives_s <= virtual_now()], y[arrives_s <= virtual_now()])
+    task.owners = lambda: owners[arrives_s <= virtual_now()]
+    task.reload_every_s = seconds / _RELOADS
+
+
+def _training(draw: WeakMember, seed: int, score_every_s: float) -> dict[str, Any]:
     """Return the keys of the scenario that say what is trained."""
+    swarm = draw.swarm
     task, rng = task_of(swarm), np.random.default_rng(seed)
     shares = rng.dirichlet(np.full(swarm.devices, 0.3), 10)
     if swarm.split == "own classes":
         shares = np.eye(swarm.devices)[rng.permutation(10) % swarm.devices]
     task.owners = rng.multinomial(1, shares[task.train_data[1]]).argmax(axis=1)
+    if draw.gets_rows:
+        _let_rows_arrive(task, swarm.cycles * draw.cycle_s, rng)
     if swarm.framework != "loop":
         return {"task": {"name": task, "partition": "owners"}}
     from _harm.gossip_torch import loop_of
@@ -131,7 +150,7 @@ def weak_member(draw: WeakMember, seed: int, keys: Sequence[str], *, is_dead: bo
         is_dead: the member crashes when its fault would begin.
     """
     swarm, seconds = draw.swarm, draw.swarm.cycles * draw.cycle_s
-    samples = swarm.cycles // (_CYCLES_PER_SCORE if draw.stall_s else 4 * _CYCLES_PER_SCORE)
+    samples = swarm.cycles // (1 if draw.stall_s else _CYCLES_PER_SCORE)
     fault = {"faults": {"events": _faults(draw, seconds / 3, seconds)}}
     if is_dead:
         fault = {"churn": {"events": [{"at": seconds / 3, "kill": "n1"}]}}
@@ -144,7 +163,7 @@ def weak_member(draw: WeakMember, seed: int, keys: Sequence[str], *, is_dead: bo
         network={"outbound_only": behind_nat},
         duration={"seconds": seconds},
         measure={"samples": samples},
-        **_training(swarm, seed, seconds / samples),
+        **_training(draw, seed, seconds / samples),
         **fault,
     )
     trace = play(scenario)
