@@ -23,7 +23,7 @@ from p2pfl.core.generations import steps_of
 from p2pfl.core.results.listing import REPLACED_MAX
 from p2pfl.core.results.provenance import REPLACED, SEALED, SHARED
 from p2pfl.sim.world import EPOCH_S
-from tests.sim.fleet_kinds import LOOPS, ODD_PLACE, ODD_UNIT, RELAY, TABLE, deviation_in_spec
+from tests.sim.fleet_kinds import LOOPS, RELAY, TABLE, devices_in_spec
 from tests.sim.fleet_models import UPDATES_MAX, updates_in
 from tests.sim.last_release import module
 
@@ -348,7 +348,7 @@ class Checks:
         older = [kinds.of[place] for place in kinds.older]
         if kinds.of[host.place] != TABLE or TABLE in older:  # by docs/tables.md, it then stays
             return
-        odd = [self._rulings.get(("denied", node)) for node in self._ids[ODD_PLACE]]
-        is_out = all(one in known and one.holds for one in odd)
-        if is_out and deviation_in_spec(host.node) > ODD_UNIT / 100:
-            self.fail(f"d{host.place} has the statistics of a denied site in its spec")
+        for place in devices_in_spec(host.node):
+            rulings = [self._rulings.get(("denied", node)) for node in self._ids[place]]
+            if all(one in known and one.holds for one in rulings):
+                self.fail(f"d{host.place} has the statistics of the denied d{place} in its spec")

@@ -56,7 +56,7 @@ LONG_SEEDS = (9, 18)
 """Of every 40, these have a longer story."""
 
 
-def plan_of(seed):
+def plan_of(seed, of_nodes):
     """Return the actions of a seed, each with the seed of its own choices."""
     rng = np.random.default_rng([seed, 139])
     kinds = [
@@ -65,6 +65,8 @@ def plan_of(seed):
         pick(rng, DECISIONS),
     ]
     kinds += [kind for kind in (*OF_DEVICES, *OF_STATE, *DECISIONS) if rng.random() < 0.25]
+    if set(of_nodes.of) & {*LOOPS, TABLE}:  # each of these decides what its start keeps
+        kinds += ["restart_all", "deny"]
     plan = [CALM] * (rng.random() < 0.8)
     for _ in range(8 if seed % 40 in LONG_SEEDS else 3):
         plan += [*(pick(rng, kinds) for _ in range(rng.integers(1, 5))), CALM]
@@ -204,6 +206,13 @@ class Fleet:
         else:
             self._tell(f"d{host.place} wakes")
             self.world.resume(host)
+
+    async def restart_all(self):
+        hosts = self._hosts(Presence.UP)
+        for host in hosts:
+            await self._stop(host)
+        for host in hosts:
+            await self._start(host)
 
     async def sleep(self):
         for host in self._some(Presence.UP):
@@ -438,13 +447,14 @@ class Fleet:
 
 
 def play(seed, kinds=None):
-    return Fleet(seed, kinds or kinds_of(seed)).play(plan_of(seed))
+    kinds = kinds or kinds_of(seed)
+    return Fleet(seed, kinds).play(plan_of(seed, kinds))
 
 
 def play_shrunk(seed, kinds=None):
     """Leave out each action without which the seed still fails; that takes a run for each."""
     kinds = kinds or kinds_of(seed)
-    plan, fleet = plan_of(seed), Fleet(seed, kinds)
+    plan, fleet = plan_of(seed, kinds), Fleet(seed, kinds)
     result = fleet.play(plan)
     if not result.failures:
         return result

@@ -35,8 +35,9 @@ RESUMING, LOADING, INSISTING, FORGETTING = LOOPS = (
     "loop with resume=False",
 )
 PRIVACY = PrivacyConfig(epsilon=3, members=1, hours=0)
-ODD_PLACE, ODD_UNIT = 2, 1000.0
-"""The table of this device has its column in another unit."""
+_ODD_UNIT = 1000.0
+"""Each device's table has the column with its own number in this unit."""
+_CLASSES = ", ".join(map(str, range(DEVICES_MAX + 1)))
 _SAVE_EVERY = 10
 """A loop saves its weights after so many updates, and at its end."""
 
@@ -102,20 +103,22 @@ def _budget():
 
 
 class _Site:
-    """A `Participant` with one column, whose model stays the same under every spec."""
+    """A `Participant` whose model stays the same under every spec."""
 
     def __init__(self, package, host, tracer, found):
         def tables(name):
             return module(package, f"products.tables.{name}")
 
         self._tracer = tracer
-        unit = ODD_UNIT if host.place == ODD_PLACE else 1.0
-        values = unit * np.random.default_rng(host.place).normal(size=200)
+        values = np.random.default_rng(host.place).normal(size=(DEVICES_MAX, 200))
+        values[host.place] *= _ODD_UNIT
         label = tables("kinds.number").NumberSummary(
             kind="number", name=tables("spec.published").TASK_LABEL
         )
         summaries = tables("spec.summary")
-        columns = summaries.summarize_columns([tables("columns.table").Numbers("x", values)])
+        columns = summaries.summarize_columns(
+            [tables("columns.table").Numbers(f"x{at}", one) for at, one in enumerate(values)]
+        )
         self.summary = summaries.Summary(site=host.name, rows=200, label=label, columns=columns)
         if found is None:
             spec = tables("spec.fitting").fit_spec([self.summary])
@@ -125,7 +128,9 @@ class _Site:
 
     def learner(self, spec):
         tracer = copy(self._tracer)
-        tracer.layout = replace(LAYOUT, facts={SCALING: spec.model_dump_json()})
+        tracer.layout = replace(
+            LAYOUT, facts={SCALING: spec.model_dump_json(), "classes": _CLASSES}
+        )
         return tracer
 
     def convert(self, found, learner):
@@ -134,9 +139,10 @@ class _Site:
     def on_summaries(self, summaries): ...
 
 
-def deviation_in_spec(node):
-    """Return the deviation by which a table's site scales its column."""
-    return json.loads(node.layout.facts[SCALING])["columns"][0]["deviation"]
+def devices_in_spec(node):
+    """Return the places of those whose statistics show in the spec of a table's site."""
+    columns = json.loads(node.layout.facts[SCALING])["columns"]
+    return [place for place, one in enumerate(columns) if one["deviation"] > _ODD_UNIT / 100]
 
 
 class LoopProgram:

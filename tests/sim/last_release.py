@@ -20,7 +20,8 @@ COMMIT = "d3b12305"
 TODAY, LAST = "p2pfl", "p2pfl_last"
 _SHARED = re.compile(
     r"(compat|config|errors|ports|support|lan|learning|dashboard|sim"
-    r"|core\.(codecs|cycle\.cues|events|exchange\.mixing|parameters|results|wire))(\.|$)"
+    r"|core\.(codecs|cycle\.cues|events|exchange\.mixing|parameters|wire)"
+    r"|core\.results\.(?!origin|restoring)\w+)(\.|$)"
 )
 
 
@@ -71,6 +72,8 @@ class _Importer:
             return
         source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
         exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
+        if inner == "core.results.origin":  # its rules are its own, but a checkpoint holds this
+            made.Origin = module(TODAY, inner).Origin
 
 
 def _renamed(found):

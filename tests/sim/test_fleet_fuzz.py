@@ -6,11 +6,13 @@ import pytest
 
 from p2pfl.core.results import provenance
 from p2pfl.core.results.origin import Relation
+from p2pfl.node import start
+from p2pfl.products.tables.spec.agreement import Offer
 from p2pfl.results import origins
 from p2pfl.results.replacements import Replacements
 from p2pfl.results.rules import namesakes
 from p2pfl.results.spreading import Spreading
-from tests.sim import fleet_fuzz
+from tests.sim import fleet_fuzz, last_release
 from tests.sim.fleet_kinds import Kinds
 from tests.sim.fuzz import report
 from tests.tiers import extended_case
@@ -41,6 +43,40 @@ def _quiet():
 def test_seeds_that_have_found_a_fault_pass(seed):
     result = fleet_fuzz.play(seed, Kinds())
     assert not result.failures, report("fleets", seed, result)
+
+
+FOUND_AT_OTHER_KINDS = {
+    18: "a table's spec kept a denied site",
+    32: "loops that loaded their weights forgot a denial",
+    82: "sites gave up a new relay after one lost probe",
+    216: "a loop gave its spoilt weights the rank of a restore",
+}
+
+
+@pytest.mark.parametrize("seed", FOUND_AT_OTHER_KINDS)
+def test_seeds_that_have_found_a_fault_at_other_kinds_of_node_pass(seed):
+    result = fleet_fuzz.play(seed)
+    assert not result.failures, report("fleets", seed, result)
+
+
+def test_a_fleet_with_a_node_of_the_last_release_passes():
+    if not last_release.is_available():
+        pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
+    result = fleet_fuzz.play(96)
+    assert "last release" in " ".join(result.story)
+    assert not result.failures, report("fleets", 96, result)
+
+
+@pytest.mark.parametrize(
+    ("failure", "seed", "planted"),
+    [
+        ("statistics of the denied", 18, (Offer, "has_any_of", lambda *_: False)),
+        ("for not denied", 32, (start, "with_members_of", lambda _, model: model)),
+    ],
+)
+def test_a_fault_of_another_kind_of_node_is_found(failure, seed, planted, monkeypatch):
+    monkeypatch.setattr(*planted)
+    assert failure in " ".join(fleet_fuzz.play(seed).failures)
 
 
 def replacing_by_name(absent, present, **_):
