@@ -196,6 +196,8 @@ class Incompatible:
             is_newer = not seen.version.isdecimal() or int(seen.version) > VERSION
             than = f"{'newer' if is_newer else 'older'} than {VERSION} here"
             return Refused(Reason.VERSION, f"it speaks protocol version {seen.version}, {than}")
+        if seen.layout == NO_MODEL:  # it is sought until it answers, and then takes this node's
+            return other
         return other or mismatch(self.swarm, self.layout.digest, None, seen.layout)
 
     def warn_if_alone(self) -> None:
