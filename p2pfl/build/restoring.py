@@ -9,7 +9,7 @@ from p2pfl.build import costs
 from p2pfl.core.results.listing import model_id
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage import provenance_text
-from p2pfl.results.authority import Refusals, check_right, refusal
+from p2pfl.results.authority import Refusals, check_right, refusal, save_decision
 from p2pfl.results.live_restore import LiveRestore
 from p2pfl.results.reach import wait_for_peers
 from p2pfl.results.rules.restoring import INITIAL
@@ -35,7 +35,7 @@ async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
     await node.prepare_export()  # so that every name means what `p2pfl models` shows for it
     live = LiveRestore(node, node.restoring, node.convert)
     chosen, replaced = await live.restore(choice)
-    await node.prepare_export()
+    await save_decision(node)
     return {
         "replaced": model_id(replaced),
         "provenances": [provenance_text.encode(one) for one in (chosen, replaced)],

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.build import costs
 from p2pfl.errors import ConfigError
-from p2pfl.results.authority import Refusals, check_right, refusal
+from p2pfl.results.authority import Refusals, check_right, refusal, save_decision
 from p2pfl.results.member_names import MemberNames
 from p2pfl.results.reach import wait_for_peers
 from p2pfl.support.text import one_line
@@ -28,7 +28,7 @@ async def retire(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     member = names.find(word)
     check_right(node, "retire", member)
     await keeper.decisions.retiring.retire(member, names.of(member))
-    await node.prepare_export()
+    await save_decision(node)
     reach = keeper.decisions.retiring.spreading.reach()
     return _without(node, absences, member, names.of(member)) | reach
 
@@ -53,7 +53,7 @@ async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     cut_off = sorted(peers.peer(one).name for one in behind)
     denying = keeper.decisions.denying
     denying.decide(member, names.of(member), is_lifted=False)
-    await node.prepare_export()
+    await save_decision(node)
     await wait_for_peers(denying.spreading.reach)
     if member not in keeper.denials():
         raise ConfigError(_overruled(keeper, member, "allowed"))
@@ -84,7 +84,7 @@ async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     was_denied = member in keeper.denials()
     denying = keeper.decisions.denying
     denying.decide(member, names.of(member), is_lifted=True)
-    await node.prepare_export()
+    await save_decision(node)
     if spreads:
         await wait_for_peers(denying.spreading.reach)
     if member in keeper.denials():

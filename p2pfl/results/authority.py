@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import NamedTuple
 
 from p2pfl.core.wire.capabilities import COMMON_END, Capability
@@ -59,3 +60,13 @@ def check_right(node: Node, verb: str, member: str = "") -> None:
             f"this node takes no part in sealing, so it may neither finish nor {verb}; run the "
             f"command at {one_line(name)}"
         )
+
+
+async def save_decision(node: Node) -> None:
+    """Write a checkpoint; a node that is too far into its shutdown for that never returns.
+
+    So the command is not confirmed, and a node that takes this one's place gets it again.
+    """
+    if node.responder.is_leaving:
+        await asyncio.Event().wait()
+    await node.prepare_export()

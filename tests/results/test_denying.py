@@ -164,3 +164,12 @@ def test_a_robust_node_takes_no_denial_from_anybody_and_can_lift_one_from_before
         assert denied(a) == []
 
     play(story, fault_model="byzantine")
+
+
+def test_a_node_that_is_shutting_down_confirms_no_denial_that_it_cannot_save():
+    async def story(world, a, b, c, d):
+        a.node.responder.is_leaving = True
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(deny_at(a, "c"), 20)
+
+    play(story)
