@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core import events
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.generations import steps_of
+from p2pfl.core.lateness import TIMER_S
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.node.overload import LoadWatch
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -26,6 +27,7 @@ from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.trust import ProofQueue
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import SAMPLE_EVERY_S
+from p2pfl.node.timeouts import STALLED_S
 from p2pfl.node.training.stop import Finished, limit_s, stop_reason
 from p2pfl.ports import (
     DeviceMonitor,
@@ -38,7 +40,6 @@ if TYPE_CHECKING:
     from p2pfl.node.components import Components
     from p2pfl.node.exchange.overlay import Overlay
 
-_UPKEEP_S = 0.2
 _SETTLING_S = 1.0
 _GOODBYES = 3
 _RESERVE_BYTES = 32 << 20
@@ -130,6 +131,7 @@ class Lifetime:
         """See `Node.run`."""
         node = self.node
         reason = "cancelled"
+        STALLED_S.set(lambda: node.lateness.stalled_s(node.clock()))
         is_large = node.layout.size > LARGE_VALUES
         reserve = mmap.mmap(-1, _RESERVE_BYTES, access=mmap.ACCESS_COPY) if is_large else None
         async with node.transport.serve(node.responder):
@@ -236,7 +238,7 @@ class Lifetime:
             if overlay is not None or not node.initiator.partners.rule.links_all:
                 overlay = overlay or self._new_overlay()
                 overlay.tick()
-            for ask in members.tick(now):
+            for ask in members.tick(now, node.lateness.stalled_s(now)):
                 self.tasks.spawn(self.peering.probe(ask), name=f"probe {ask.target[:8]}")
             self.one_way.tick()
             node.puller.tick()
@@ -263,7 +265,7 @@ class Lifetime:
                 node.recorder.fault("unresolved", detail)
             node.throttle.report()
             node.incompatible.warn_if_alone()
-            await load.sleep(_UPKEEP_S)
+            await load.sleep(TIMER_S)
 
     async def _sample_device(self, monitor: DeviceMonitor) -> None:
         """Sample the device for the throttle; return if nothing uses the samples."""

@@ -64,6 +64,8 @@ def trainer_arguments(
         "rng": rng,
         "executor": executor,
         "queued_s": queued_s,
+        "cpu_clock": node.cpu_clock,
+        "lateness": node.lateness,
         "scratch": node.scratch,
         "neighbours": node.initiator.neighbours,
         "pace": node.pace,

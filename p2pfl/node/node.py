@@ -378,6 +378,7 @@ class Node:
             recorder=self.recorder,
             transport=self.transport,
             clock=self.clock,
+            lateness=self.lateness,
             peers=self.peers,
         )
         self.one_way = OneWayLinks(

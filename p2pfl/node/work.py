@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import numpy as np
 
 from p2pfl.core.parameters import Vector, chunks
+from p2pfl.node.timeouts import MOST_ADDED_S, RunningTimeout
 from p2pfl.ports import REQUEST_PROGRESS, Executor, RequestProgress, Scratch
 from p2pfl.support.pages import page_out
 
@@ -76,11 +77,11 @@ async def inactivity_timeout(idle_s: float, most_s: float) -> AsyncIterator[None
 
     def look(before: object) -> None:
         nonlocal timer
-        if (reading := progress.read()) != before and not timeout.expired():
-            timeout.reschedule(min(loop.time() + idle_s, latest))
+        if (reading := progress.read()) != before:
+            timeout.restart(min(idle_s, latest - loop.time()))
         timer = loop.call_later(idle_s / _READINGS, look, reading)
 
-    async with asyncio.timeout(idle_s) as timeout:
+    async with RunningTimeout(idle_s, MOST_ADDED_S) as timeout:
         timer = loop.call_later(idle_s / _READINGS, look, None)
         REQUEST_PROGRESS.set(progress)
         try:

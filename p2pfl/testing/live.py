@@ -326,7 +326,7 @@ def _frozen(running: RunningNode) -> ExitStack:
     if not running.node.throttle.is_held:
         running.pause()
         undo.callback(running.resume)
-    members.tick = lambda now: []  # type: ignore[method-assign]
+    members.tick = lambda *_, **__: []  # type: ignore[method-assign]
     undo.callback(delattr, members, "tick")
     return undo
 

@@ -61,16 +61,16 @@ class TaskTrainer(Trainer):
         self._sharing.prepare_next_step()
         if run.quota is not None:
             run.quota.charge(run.number)
-        weights, began = read_only(self._local.z), self.clock()
+        weights = read_only(self._local.z)
         if self.learner.cues is not None:
             self.learner.cues.follow = lambda at: np.zeros_like(weights[at])
         steps = min(steps, 1 if run.quota else run.progress.batches_left)
-        update, queued_s = await self.executor(self._step, self.learner, weights, steps, None)
+        update, seconds, idle_s = await self._timed_steps(weights, steps, None)
         now = self.clock()
         with self.pace.work:
             self._share(update)
-        self.pace.end_cycle(update.steps, now - began, queued_s)
-        self._record(update, now - began, now)
+        self.pace.end_cycle(update.steps, seconds, idle_s)
+        self._record(update, seconds, now)
 
     def _share(self, update: Update) -> None:
         run = self._run

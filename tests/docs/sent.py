@@ -99,7 +99,7 @@ CLAIMS = [
         Packet: bandwidth own_steps quiet_s
         Rumour: own_steps
         Statement: has_given_up is_finished is_paused
-        extension: data denied load pace retired time
+        extension: data denied load pace retired stalls time
         fact: bytes_sent counted limited_by missed retired since trained
         status: bytes_in bytes_out cycle_s cycles downloaded own_steps recent recent_ago_s staleness
             overloaded state throttled

@@ -96,7 +96,7 @@ class Pace:
         """Record the steps, once their update is added.
 
         Args:
-            queued_s: the part of their `seconds` in which others had the processor. It is no
+            queued_s: the part of their `seconds` in which the node did not run. It is no
                 training: shorter cycles would only add to the load.
         """
         trained_s = max(seconds - queued_s, 0.0)

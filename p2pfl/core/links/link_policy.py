@@ -10,6 +10,7 @@ import math
 
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import AUTO, NEAR, Encoded, round_trip_nbytes, standalone
+from p2pfl.core.lateness import is_due_to_stalls
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.links import links
 from p2pfl.core.links.cpu_load import IDLE, LoadMeter
@@ -210,15 +211,26 @@ class LinkPolicy:
 
     # --- what a transfer proves -----------------------------------------------------------------
 
-    def on_payload(self, peer: str, sent: Encoded, seconds: float) -> None:
-        """An exchange was answered with a payload."""
+    def on_payload(self, peer: str, sent: Encoded, seconds: float, stalled_s: float = 0.0) -> None:
+        """An exchange was answered with a payload; one end did not run for `stalled_s` of it."""
         link = self._times.of(peer)
         link.whole.on_reply(seconds)
-        self._on_transfer(peer, link, sent, round_trip_nbytes(sent.codec, sent.size), seconds)
+        link.timed_out = None
+        nbytes = round_trip_nbytes(sent.codec, sent.size)
+        is_faster = bool(link.rates) and nbytes > link.rate * seconds
+        if is_faster or not is_due_to_stalls(seconds, stalled_s):
+            self._on_transfer(peer, link, sent, nbytes, seconds)
+        elif self._is_untried:
+            self._grow_trial()
 
-    def on_timeout(self, peer: str, sent: Encoded, seconds: float) -> None:
-        """An exchange timed out, which lowers the link's rate unless it is a mere loss."""
+    def on_timeout(self, peer: str, sent: Encoded, seconds: float, stalled_s: float = 0.0) -> None:
+        """An exchange timed out, which lowers the link's rate unless it is a mere loss.
+
+        A peer that had just been stalled when it was last heard has probably stalled again.
+        """
         link = self._times.of(peer)
+        if link.is_recovering or is_due_to_stalls(seconds, stalled_s):
+            return
         both = round_trip_nbytes(sent.codec, sent.size)
         is_large = sent.nbytes > LARGE_BYTES
         if link.whole.misses >= _LOSSES_IN_A_ROW or (is_large and not link.rates):
@@ -227,11 +239,15 @@ class LinkPolicy:
         elif is_large:
             self._on_transfer(peer, link, sent, both, seconds)
 
-    def on_refusal(self, peer: str, sent: Encoded, seconds: float) -> None:
+    def on_refusal(self, peer: str, sent: Encoded, seconds: float, stalled_s: float = 0.0) -> None:
         """An exchange was answered without a payload."""
         link = self._times.of(peer)
-        if not link.rates and seconds > _SLOW_REFUSAL_S:
+        if not link.rates and seconds - stalled_s > _SLOW_REFUSAL_S:
             self._on_transfer(peer, link, sent, sent.nbytes, seconds)
+
+    def _grow_trial(self) -> None:
+        self._trial_bytes *= _TRIAL_GROWTH
+        self._is_untried = self._trial_bytes < links.FIRST_BYTES
 
     def _on_transfer(
         self, peer: str, link: links.PeerRtt, sent: Encoded, nbytes: int, seconds: float
@@ -242,9 +258,8 @@ class LinkPolicy:
         if is_trial and seconds - cpu_s < _TRIAL_S:
             return  # it was too small to measure so fast a line
         if is_trial and seconds - cpu_s < 2 * link.latency_s:  # the latency hides the rate
-            self._trial_bytes *= _TRIAL_GROWTH
             self._compresses_trial = True
-            self._is_untried = self._trial_bytes < links.FIRST_BYTES
+            self._grow_trial()
             return
         is_cpu_bound = seconds < cpu_s
         if is_cpu_bound and sent.codec == NEAR and self._trusted_for:

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from p2pfl.core.codecs import NEAR, round_trip_nbytes
 from p2pfl.core.durations import StallFilter
+from p2pfl.core.lateness import Stall, is_recovering, overlap_s
 from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.links.cpu_load import Load
 
@@ -112,6 +113,15 @@ class RttEstimator:
         return longest_usual * (2.0 if self.misses else 1.0)
 
 
+class _TimedOut(NamedTuple):
+    """A link's estimates before its timeouts in a row, and the time span of the latest of those."""
+
+    rates: tuple[float, ...]
+    headroom: int
+    since: float
+    until: float
+
+
 @dataclass(slots=True)
 class PeerRtt:
     """Moving averages of one peer.
@@ -127,6 +137,8 @@ class PeerRtt:
         choice: codec and share of the latest exchange.
         load: of the peer's processor, as it said last.
         headroom: above 0 while the link has not held up uncompressed transfers.
+        stalls, is_recovering: of the peer, as of its latest packet; see `core/lateness.py`.
+        timed_out: is kept in case the peer turns out to have been stalled.
     """
 
     small: RttEstimator = field(default_factory=RttEstimator)
@@ -139,6 +151,9 @@ class PeerRtt:
     choice: Choice | None = None
     load: Load = field(default_factory=Load)
     headroom: int = 0
+    stalls: tuple[Stall, ...] = ()
+    is_recovering: bool = False
+    timed_out: _TimedOut | None = None
 
     @property
     def rate(self) -> float:
@@ -146,9 +161,11 @@ class PeerRtt:
         median = sorted(self.rates)[len(self.rates) // 2] if self.rates else math.inf
         return min(median, self.rate_limit)
 
-    def on_small(self, seconds: float) -> None:
-        """Record a round trip without a payload."""
+    def on_small(self, seconds: float, *, has_stalled: bool = False) -> None:
+        """Record a round trip without a payload; a stall lengthens timeouts, but is no latency."""
         self.small.on_reply(seconds)
+        if has_stalled:
+            return
         # it rises slowly, because our own payloads fill the queues that delay small messages
         self.latency_s = min(seconds, 1.02 * self.latency_s + 0.001) if self.latency_s else seconds
 
@@ -211,7 +228,10 @@ class PeerTimes:
             link.on_transfer(nbytes, seconds)
         if link.rate_limit < link.rates[-1] < self._slow_bytes_per_s:
             return  # a rate limit kept the transfer too small to measure the line
-        self._latest_rates = (*self._latest_rates[-3:], link.rates[-1])
+        self._on_rate(link.rates[-1])
+
+    def _on_rate(self, rate: float) -> None:
+        self._latest_rates = (*self._latest_rates[-3:], rate)
         best = max(self._latest_rates)
         self.bandwidth = best if best < self._slow_bytes_per_s else math.inf
 
@@ -219,6 +239,24 @@ class PeerTimes:
         """Start again well below the rate that timed out: other peers may share the line."""
         self.of(peer).rates = ()
         self.on_transfer(peer, nbytes / 4, seconds)
+
+    def before_timeout(self, peer: str, since: float, until: float) -> None:
+        """Note an exchange that has timed out, before that lowers the link's rate."""
+        link = self.of(peer)
+        before = link.timed_out or link
+        link.timed_out = _TimedOut(before.rates, before.headroom, since, until)
+
+    def on_stalls(self, peer: str, stalls: tuple[Stall, ...], now: float) -> None:
+        """Take the stalls that a peer's packet lists, and undo the timeouts that they explain."""
+        link = self.of(peer)
+        link.stalls, link.is_recovering = stalls, is_recovering(stalls, now)
+        if (timed_out := link.timed_out) is None:
+            return
+        rates, headroom, since, until = timed_out
+        if 2 * overlap_s(stalls, since, until) > until - since:
+            link.rates, link.headroom, link.timed_out = rates, headroom, None
+            if rates:
+                self._on_rate(max(rates))
 
     def rate(self, peer: str) -> float:
         """A link's rate, at most `bandwidth`; until it is measured, the peer's claim counts."""

@@ -111,6 +111,11 @@ class FailureDetector:
         self._probes.clear()
         self._indirect.clear()
 
+    def postpone(self, seconds: float) -> None:
+        """Give the pending probes so much longer."""
+        for probe in self._probes.values():
+            probe.deadline += seconds
+
     def on_ack(self, target: str) -> None:
         """Record a successful probe."""
         if self._probes.pop(target, None) is not None:

@@ -101,6 +101,7 @@ class Membership:
         self._expiries: list[tuple[float, str]] = []
         self._changes: list[MemberChanged] = []
         self._expected_tick = math.inf
+        self._stalled_s = 0.0
         self.banned: set[str] = set()
         self.kept: frozenset[str] = frozenset()
         self.overflowed_at = -math.inf
@@ -222,13 +223,21 @@ class Membership:
 
     # --- probing
 
-    def tick(self, now: float) -> list[ProbeRequest]:
-        """Run the timers and return the probes to send; `changes` has the status changes."""
+    def tick(self, now: float, stalled_s: float = 0.0) -> list[ProbeRequest]:
+        """Run the timers and return the probes to send; `changes` has the status changes.
+
+        Args:
+            stalled_s: for how long this node has not run so far; no deadline counts that time.
+        """
+        late_s = now - self._expected_tick if now >= self.due else 0.0
+        if late_s > self._config.probe_interval_s:
+            self._detector.on_stall()
+            self._postpone(max(late_s, stalled_s - self._stalled_s))
+        elif stalled_s > self._stalled_s:
+            self._postpone(stalled_s - self._stalled_s)
+        self._stalled_s = stalled_s
         if now < self.due:
             return []
-        late_s = now - self._expected_tick
-        if late_s > self._config.probe_interval_s:
-            self._on_stall(late_s)
         for target in self._detector.overdue(now):
             self._on_probe_failed(target, now)
         self._expire(now)
@@ -569,9 +578,9 @@ class Membership:
                 self._transition(member, DEAD, "suspicion confirmed", now)
                 self._broadcasts.add(node)
 
-    def _on_stall(self, late_s: float) -> None:
-        """Extend all suspicion timeouts by the time for which this process was stalled."""
-        self._detector.on_stall()
+    def _postpone(self, late_s: float) -> None:
+        """Extend all probes and suspicions by the time for which this process was stalled."""
+        self._detector.postpone(late_s)
         suspects = [m for m in self._known.values() if m.status is SUSPECT]
         for member in suspects:
             member.since += late_s

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import aiohttp
@@ -16,6 +16,7 @@ from aiohttp.tracing import Trace
 
 from p2pfl.errors import PeerError, PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
 from p2pfl.lan.transport.forward_proxy import ForwardProxy, ProxyConnector
+from p2pfl.node.timeouts import RunningTimeout
 from p2pfl.support.system import error_text
 
 if TYPE_CHECKING:
@@ -26,6 +27,8 @@ MAX_PER_PEER = 8
 
 IS_BANNED = "may not take part in this swarm"
 _KEEPALIVE_S = 30.0
+_HANDSHAKE_S = 5.0
+"""A peer's kernel takes a connection at once, but its handshake waits while it is stalled."""
 _PLAIN_HTTP_ERRORS = ("WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE")
 # of X509_verify_cert_error_string(3)
 _NOT_YET_VALID, _EXPIRED = 9, 10
@@ -101,6 +104,24 @@ class Outgoing(ProxyConnector):
             if is_new or (presented is own and not peer.is_expired(self._wall())):
                 return connection
             connection.close()
+
+    async def _wrap_create_connection(
+        self, *args: Any, timeout: aiohttp.ClientTimeout, **options: Any
+    ) -> Any:
+        """Connect within a time that leaves out this node's stalls; overrides aiohttp."""
+        if timeout.sock_connect is None:
+            return await super()._wrap_create_connection(*args, timeout=timeout, **options)
+        new_protocol, *others = args
+
+        def on_connected() -> Any:
+            if self._proxy is None:  # else the proxy is tried next, within the same request
+                limit.restart(_HANDSHAKE_S)
+            return new_protocol()
+
+        async with RunningTimeout(timeout.sock_connect) as limit:
+            return await super()._wrap_create_connection(
+                on_connected, *others, timeout=aiohttp.ClientTimeout(), **options
+            )
 
 
 def connection_error(

@@ -362,17 +362,18 @@ class Initiator:
         transfer_s = self.throttle.transfer_s(request.payload.data.nbytes)
         timeout_s = self.rpc.timeout_s(peer, request) + transfer_s + wait_s
         extensions = pack_degree(len(self.partners.neighbours())) | pack_wait(wait_s)
-        policy = self.state.link_policy
+        policy, began = self.state.link_policy, self.clock()
         result = await self.rpc.call(peer, request, timeout_s, room, begin, extensions)
         waited_s = min(unpack_wait(result.packet), wait_s) if result.packet else wait_s
         if waited_s < result.seconds:
             result.seconds -= waited_s
         if payload_of(result.body) is not None:
-            policy.on_payload(peer, request.payload, result.seconds)
+            policy.on_payload(peer, request.payload, result.seconds, result.stalled_s)
         elif result.failure is Outcome.TIMEOUT:
-            policy.on_timeout(peer, request.payload, result.seconds)
+            self.state.times.before_timeout(peer, began, self.clock())
+            policy.on_timeout(peer, request.payload, result.seconds, result.stalled_s)
         elif result.body is not None:
-            policy.on_refusal(peer, request.payload, result.seconds)
+            policy.on_refusal(peer, request.payload, result.seconds, result.stalled_s)
         return result
 
     def _wait_s(self, peer: str) -> float:
@@ -415,7 +416,8 @@ class Initiator:
         if result.failure is Outcome.UNREACHABLE and not has_begun:
             state.open_exchanges.close(exchange)
             answered_once = times.whole.mean_s > 0 or times.small.mean_s > 0
-            backoff_s = _UNREACHABLE_BACKOFF_S if answered_once else _NEVER_REPLIED_BACKOFF_S
+            may_be_there = answered_once or result.is_untried
+            backoff_s = _UNREACHABLE_BACKOFF_S if may_be_there else _NEVER_REPLIED_BACKOFF_S
             self.partners.backoff_until[peer] = self.clock() + backoff_s
             return Attempt.UNREACHABLE
         times.whole.on_timeout()

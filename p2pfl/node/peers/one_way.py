@@ -133,7 +133,7 @@ class OneWayLinks:
             for address in self.members.addresses(peer):
                 packet = self.rpc.packet(Probe(), to=peer)
                 result = await self.rpc.send(address, packet, _DIAL_S, expected=peer)
-                failures.add(result.failure)
+                failures.add(None if result.is_untried else result.failure)
                 if result.packet is not None:
                     self.members.prefer(peer, address)
                     break

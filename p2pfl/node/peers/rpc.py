@@ -6,7 +6,6 @@ reported to membership and returned as an `RpcResult`. Replies are validated in 
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 from collections.abc import Callable, Mapping
@@ -19,7 +18,8 @@ from p2pfl.core.events import REJECTED, Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import pack_ratio
 from p2pfl.core.exchange.mixing import Mixing, MixResult
-from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff
+from p2pfl.core.lateness import Lateness, claimed_stalls, overlap_s
+from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
 from p2pfl.core.links.cpu_load import claimed_load
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
@@ -75,6 +75,7 @@ from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
+from p2pfl.node.timeouts import MOST_ADDED_S, RunningTimeout
 from p2pfl.node.work import inactivity_timeout
 from p2pfl.ports import Clock, Learner, Transport
 
@@ -129,6 +130,8 @@ class RpcResult:
         detail: a description of the failure.
         is_gone: the host refused the connection.
         reason: why there was no reply.
+        stalled_s: the part of `seconds` in which one of the two ends did not run.
+        is_untried: the backoff kept the request back, and not because connections have failed.
     """
 
     packet: Packet | None
@@ -137,6 +140,8 @@ class RpcResult:
     detail: str = ""
     is_gone: bool = False
     reason: Reason = Reason.UNREACHABLE
+    stalled_s: float = 0.0
+    is_untried: bool = False
 
     @property
     def body(self) -> Body | None:
@@ -178,6 +183,7 @@ class Rpc:
     recorder: Recorder
     transport: Transport
     clock: Clock
+    lateness: Lateness
     announced: int = ALL
     riders: list[Rider] = field(default_factory=list)
     weights_riders: list[Rider] = field(default_factory=list)
@@ -188,6 +194,8 @@ class Rpc:
     settings: PeerSettings = field(init=False)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
+    _was_unreachable: dict[str, bool] = field(default_factory=dict)
+    """By address and by host, of the latest request there that failed."""
     _sync_status_due: float = -math.inf
 
     def __post_init__(self) -> None:
@@ -273,8 +281,10 @@ class Rpc:
                 found |= self.settings.extensions()
             elif request is not None and isinstance(request.body, ShareUpdates):
                 found |= self.settings.for_reply_to(request)
-            if isinstance(body, Flow) and self.learner.budget is None:  # load may depend on records
-                found |= self.state.link_policy.meter.load.extensions()
+            if self.learner.budget is None:  # load may depend on records
+                found |= self.lateness.extensions(self.clock())
+                if isinstance(body, Flow):
+                    found |= self.state.link_policy.meter.load.extensions()
             if age := self.state.new_data_age:
                 found[_DATA_EXTENSION] = age.to_bytes(_AGE_BYTES)
             if given:
@@ -326,6 +336,8 @@ class Rpc:
         self.rest.on_news(packet.quiet_s, now)
         link = self.state.times.of(packet.sender)
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
+        if (stalls := claimed_stalls(packet.extensions, now)) or link.stalls:
+            self.state.times.on_stalls(packet.sender, stalls, now)
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
         for rider in self.weights_riders:
@@ -419,9 +431,10 @@ class Rpc:
             return RpcResult(None, Outcome.UNREACHABLE, 0.0, _BANNED)
         host = address.rpartition(":")[0]
         if not (is_sought or self._may_contact(address, host, packet.recipient, started)):
-            return RpcResult(
-                None, Outcome.UNREACHABLE, 0.0, "backing off: this address has never replied"
-            )
+            detail = "backing off: this address has never replied"
+            has_failed = self._was_unreachable.get(address, self._was_unreachable.get(host))
+            return RpcResult(None, Outcome.UNREACHABLE, 0.0, detail, is_untried=not has_failed)
+        stalled_before_s = self.lateness.stalled_s(started)
 
         def allocate(nbytes: int) -> Bytes:
             """Allocate the reply's buffer, unless it is larger than our model in any codec."""
@@ -443,7 +456,9 @@ class Rpc:
 
         extra_s = _WHILE_MOVING_S.get(type(packet.body))
         limit = (
-            inactivity_timeout(timeout, timeout + extra_s) if extra_s else asyncio.timeout(timeout)
+            inactivity_timeout(timeout, timeout + extra_s)
+            if extra_s
+            else RunningTimeout(timeout, MOST_ADDED_S)
         )
         try:
             async with limit:
@@ -467,17 +482,33 @@ class Rpc:
         else:
             self._addresses.answered(address)
             self._hosts.answered(host)
-            return self._check_reply(address, packet, reply, expected, self.clock() - started)
+            now = self.clock()
+            stalled_s = self.lateness.stalled_s(now) - stalled_before_s
+            stalled_s += overlap_s(claimed_stalls(reply.extensions, now), started, now)
+            result = self._check_reply(address, packet, reply, expected, now - started, stalled_s)
+            result.stalled_s = min(stalled_s, result.seconds)
+            return result
+        for place in (address, host):
+            most = 2 * self.config.limits.max_peers
+            put_bounded(self._was_unreachable, place, outcome is Outcome.UNREACHABLE, most)
         log.debug("%s: %s (%s)", address, outcome, detail)
         self.peers.on_unanswered(packet)
         if expected is not None and outcome is Outcome.WIRE:
             self.trust.record_fault(expected, Reason.MALFORMED)
         else:
             self.recorder.counters.count_peer_fault(expected or address, outcome.value)
-        return RpcResult(None, outcome, self.clock() - started, detail, is_gone, reason)
+        now = self.clock()
+        stalled_s = self.lateness.stalled_s(now) - stalled_before_s
+        return RpcResult(None, outcome, now - started, detail, is_gone, reason, stalled_s)
 
     def _check_reply(
-        self, address: str, packet: Packet, reply: Packet, expected: str | None, seconds: float
+        self,
+        address: str,
+        packet: Packet,
+        reply: Packet,
+        expected: str | None,
+        seconds: float,
+        stalled_s: float,
     ) -> RpcResult:
         """Validate the reply to `packet` and process its gossip."""
         swarm, layout = self.config.swarm, self.layout.digest
@@ -537,7 +568,7 @@ class Rpc:
                     None, Outcome.MALFORMED, seconds, f"{request} is answered with {answered}"
                 )
         if payload_of(packet.body) is None and payload_of(reply.body) is None:
-            self.state.times.of(reply.sender).on_small(seconds)
+            self.state.times.of(reply.sender).on_small(seconds, has_stalled=stalled_s > 0)
         return RpcResult(reply, None, seconds)
 
     def _fault_of(self, request: Body, reply: Body) -> Reason | None:

@@ -30,6 +30,7 @@ from p2pfl.core.codecs import Snapshot
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
+from p2pfl.core.lateness import Lateness
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite, read_only, squared
 from p2pfl.core.parameters.parts import PART_VALUES
@@ -67,6 +68,7 @@ class Trainer:
         neighbours: returns the peers with which the node exchanges.
         after_cycle: starts exchanges; it gets the peers that are mixing with the node already.
         queued_s: returns how long the calling thread has waited for a processor so far.
+        cpu_clock: returns how long it has computed.
         before_update: called before each update is added.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         steps_allowed: returns the most steps for the next cycle; with 0 the node only mixes.
@@ -92,6 +94,8 @@ class Trainer:
     calls: Calls
     after_cycle: Callable[[frozenset[str]], None]
     queued_s: Clock
+    cpu_clock: Clock
+    lateness: Lateness
     before_update: Callable[[], None] = lambda: None
     is_halted: Callable[[], bool]
     steps_allowed: Callable[[], int] = lambda: sys.maxsize
@@ -102,6 +106,7 @@ class Trainer:
     scratch: Scratch = in_memory
     _callers: frozenset[str] = frozenset()
     _base_is_fresh_until: float = -math.inf
+    _computed_s: float = 0.0
     _aggregator: Aggregator | None = None
     _statistics: StatisticsWatch | None = None
 
@@ -191,14 +196,12 @@ class Trainer:
         lineage, push = state.lineage, cast("Vector | None", state.drift())  # in 16 bits if lean
         weights, snapshot = await self._starting_weights()
         with snapshot or nullcontext():
-            began = self.clock()
-            update, queued_s = await self.executor(self._step, self.learner, weights, steps, push)
-            seconds = self.clock() - began
+            update, seconds, idle_s = await self._timed_steps(weights, steps, push)
             await self._rollback.mark_good(weights, snapshot)
         now = self.clock()
         await self._add(update, lineage)
         self._base_is_fresh_until = self.clock() + seconds
-        self.pace.end_cycle(update.steps, seconds, queued_s)
+        self.pace.end_cycle(update.steps, seconds, idle_s)
         if self._aggregator is not None:
             await self._aggregator.aggregate()
         self._record(update, seconds, now)
@@ -231,12 +234,25 @@ class Trainer:
             cues.follow = partial(start.follow, x)
         return read_only(start.weights), snapshot
 
+    async def _timed_steps(
+        self, weights: Vector, steps: int, push: Vector | None
+    ) -> tuple[Update, float, float]:
+        """Take the steps; return their update, their seconds, and how many of those were idle."""
+        began = self.clock()
+        stalled_before_s = self.lateness.stalled_s(began)
+        update, queued_s = await self.executor(self._step, self.learner, weights, steps, push)
+        now = self.clock()
+        stalled_s = self.lateness.stalled_s(now) - stalled_before_s
+        # a step that holds the interpreter's lock stalls the node, and is training all the same
+        return update, now - began, max(queued_s, min(stalled_s, now - began - self._computed_s))
+
     def _step(
         self, learner: Learner, weights: Vector, steps: int, push: Vector | None
     ) -> tuple[Update, float]:
         """Runs in the executor; returns the update, and its wait for a processor in seconds."""
-        queued_s = self.queued_s()
+        queued_s, cpu_s = self.queued_s(), self.cpu_clock()
         update = _checked_step(learner, weights, steps, push)
+        self._computed_s = self.cpu_clock() - cpu_s
         return update, self.queued_s() - queued_s
 
     async def _add(self, update: Update, lineage: int) -> None:
