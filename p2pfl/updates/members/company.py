@@ -352,8 +352,12 @@ class Company:
         value, members = progress.value(), progress.work
         if value == DONE or any(one.seat.at_least for one in members.values()):
             return
+        # after a stall, the updates of some members are here before those of others
+        has_late_news = self._node.lateness.is_recovering(self._node.clock())
         for key, work in members.items():
             known_since = self._known_since.setdefault(key, value)
+            if has_late_news and key in progress.others:
+                continue
             if key not in self._told and (text := in_sight(work, value, known_since)):
                 self._told.add(key)
                 cure = "; with at_least=0.5, the schedule waits for such a member"

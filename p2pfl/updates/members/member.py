@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
+from p2pfl.core.lateness import is_due_to_stalls, overlap_s
 from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.node.components import Components
@@ -94,6 +95,8 @@ class Member(Holder):
         self._bridge = bridge
         self._published = self._submitted = 0
         self._sent_at = math.inf
+        self._delivered_at = -math.inf
+        self._stalled_before_s = 0.0
         self._followed: object = None
         self._may_greet = False
 
@@ -162,6 +165,7 @@ class Member(Holder):
                 self._publish(self._own, draft.content._replace(note=self.next_note, lag=self._lag))
                 self.next_note = None
                 self._sent_at = self._node.clock()
+                self._stalled_before_s = self._node.lateness.stalled_s(self._sent_at)
                 self.links.announce()
         self._submitted = draft.number
         self.wake()
@@ -306,7 +310,7 @@ class Member(Holder):
         if self._submitted == self.handoff.delivered or self._draft is not None:
             return
         if (seconds := now - self._sent_at) >= 0:
-            delivery = lag.delivery(gossip, now)
+            delivery = lag.delivery(gossip, now, self._delivered_at)
             is_held_back = gossip.is_throttled or lag.is_held_back(gossip, now)
             if delivery is Delivery.UNDER_WAY or (is_held_back and seconds < _HELD_BACK_MAX_S):
                 return
@@ -317,7 +321,19 @@ class Member(Holder):
                 if seconds < FAR_PERIOD * round_trip_s:
                     return
             seconds -= lag.wait_for_calls_s(gossip, self._sent_at)
-            self.pace.on_delivered(seconds, round_trip_s, may_grow=delivery is not Delivery.TO_SOME)
+            if delivery is Delivery.TO_SOME:
+                seconds -= lag.wait_for_silent_s(gossip, self._sent_at, now)
+            if not is_due_to_stalls(seconds, self._stalled_since_sending_s(now)):
+                may_grow = delivery is not Delivery.TO_SOME
+                self.pace.on_delivered(seconds, round_trip_s, may_grow=may_grow)
         self._sent_at, self.handoff.delivered = math.inf, self._submitted
+        self._delivered_at = now
         self.handoff.unconfirmed = lag.unconfirmed(gossip)
         self.on_change()
+
+    def _stalled_since_sending_s(self, now: float) -> float:
+        """The stalls of this node, and those of the neighbour that has had the longest."""
+        node = self._node
+        theirs = (node.state.times.of(peer).stalls for peer in self.gossip.links)
+        longest_s = max((overlap_s(one, self._sent_at, now) for one in theirs if one), default=0.0)
+        return node.lateness.stalled_s(now) - self._stalled_before_s + longest_s

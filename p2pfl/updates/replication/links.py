@@ -263,11 +263,12 @@ class Links:
         if message.updates:
             link.lost_calls, self._news_at = 0, node.clock()  # the others' are about to follow
         calls.window.on_call(result.seconds, sum(map(len, message.updates)))
-        self._slots.on_transfer(result.seconds - (0 if is_first else calls.window.round_trip_s))
+        running_s = result.seconds - result.stalled_s
+        self._slots.on_transfer(running_s - (0 if is_first else calls.window.round_trip_s))
         self._size_window(link, calls)
         calls.backoff_s = 0.0
         calls.patience_s = max(_TIMEOUT_CALLS * result.seconds, FADING * calls.patience_s, IDLE_S)
-        calls.resize(max(request.payload.size, reply.payload.size), result.seconds)
+        calls.resize(max(request.payload.size, reply.payload.size), running_s)
         fault = self._take(peer, reply.payload)
         if previous is not None and not link.holds(carried):
             await previous.wait()  # this call has overtaken it; see `Link.early`
@@ -310,6 +311,8 @@ class Links:
         try:
             message = unpack_message(payload.data.data)
             self._before_message(sender, message)
+            link = self._gossip.link_to(sender, node.clock())
+            link.is_recovering = node.state.times.of(sender).is_recovering
             authors = self._gossip.on_message(sender, message, node.clock())
         except WireError as error:
             node.trust.record_fault(sender, Reason.MALFORMED)

@@ -34,11 +34,16 @@ def _neighbours(gossip: Gossip) -> list[Link]:
     ]
 
 
-def delivery(gossip: Gossip, now: float) -> Delivery:
-    """Say how far this node's latest update has got."""
+def delivery(gossip: Gossip, now: float, previous_at: float) -> Delivery:
+    """Say how far this node's latest update has got.
+
+    A neighbour that stalls counts as having it if it has confirmed any since `previous_at`, when
+    the previous update was done with. So updates can grow, but no faster than it shows its line.
+    """
     held = gossip.log.counts.get(gossip.stream, 0)
     links = _neighbours(gossip)
     lacking = [link for link in links if link.rows.get(gossip.stream, NO_ROW).held < held]
+    lacking = [one for one in lacking if not (one.is_recovering and one.confirmed_at > previous_at)]
     awaited = [link for link in lacking if link.is_awaited(now)]
     if any(held - one.rows.get(gossip.stream, NO_ROW).held > one.window for one in awaited):
         return Delivery.UNDER_WAY
@@ -56,6 +61,15 @@ def wait_for_calls_s(gossip: Gossip, sent_at: float) -> float:
     links = [one for one in _neighbours(gossip) if one.confirmed_at >= sent_at]
     sooner = [one.confirmed_at - one.is_one_way * max(one.given[1] - sent_at, 0) for one in links]
     return max(one.confirmed_at for one in links) - max(sent_at, *sooner) if links else 0.0
+
+
+def wait_for_silent_s(gossip: Gossip, sent_at: float, now: float) -> float:
+    """Return for how long the latest update has waited in vain, since its last confirmation.
+
+    A neighbour that is silent may be stalled. If its line is slow, it is awaited next time.
+    """
+    confirmed_at = max((one.confirmed_at for one in _neighbours(gossip)), default=now)
+    return now - confirmed_at if confirmed_at >= sent_at else 0.0
 
 
 def unconfirmed(gossip: Gossip) -> int:

@@ -167,6 +167,7 @@ class Link:
         is_parted: its history has parted from this node's; see `parting.py`.
         ignored_until: so long this node does not wait for what the neighbour has.
         lost_calls: those with updates that have failed, since it last got one of this node.
+        is_recovering: it had just been stalled at its latest message; see `core/lateness.py`.
         is_overdue: it has long got none of them, for whatever reason; see `arrivals.py`.
         own_window: as this node's calls have measured it; None unless they get through.
         sent: by stream, the newest update in the calls that are under way.
@@ -201,6 +202,7 @@ class Link:
     is_parted: bool = False
     ignored_until: float = -math.inf
     lost_calls: int = 0
+    is_recovering: bool = False
     is_overdue: bool = False
     own_window: int | None = None
     sent: dict[Stream, int] = field(default_factory=dict)
@@ -225,8 +227,8 @@ class Link:
         return max(_PATIENCE * self.wait_s, _PATIENCE_MIN_S)
 
     def on_heard(self, now: float) -> None:
-        """Take note of a message; a sleep is no measure of the line."""
-        if self.owed_since is not None:
+        """Take note of a message; a sleep or a stall is no measure of the line."""
+        if self.owed_since is not None and not self.is_recovering:
             self.wait_s = max(min(now - self.owed_since, self._patience_s), FADING * self.wait_s)
         self.heard_at, self.has_failed = now, False
 
@@ -252,8 +254,10 @@ class Link:
 
         The failure detector takes seconds to notice a sleeper, and nothing would be shared for all
         that time. So a neighbour is not waited for once it takes far longer than it did before,
-        nor if it speaks while updates do not reach it.
+        nor if it speaks while updates do not reach it. One that stalls catches up later.
         """
         if self.owed_since is None or self.has_failed or self.lost_calls > 1 or self.is_overdue:
+            return False
+        if self.is_recovering:
             return False
         return self.is_queued or now - self.owed_since <= self._patience_s
