@@ -54,7 +54,7 @@ def load_rule_of_node(text: str, name: str) -> Rule:
     from p2pfl.lan.graph_files.vertices import can_be_vertices, merely_count
 
     named = {end: labels.get(end, end) for link in rule.links for end in link}
-    are_made_up = name not in named and merely_count(list(labels | named))
+    are_made_up = name not in named and merely_count(list({*labels, *named}))
     if not (are_made_up and can_be_vertices(list(named.values()))):
         return rule
     return edges([vertex_name(named[end]) for end in link] for link in rule.links)
