@@ -32,7 +32,8 @@ _TOLD, _TOLD_FOR_S = 8, 2.0
 """A packet lists so many stalls at most, of those that have ended within so long."""
 _TELLING_S = 0.5
 """A transfer that takes so long besides all stalls is slow, however long those were."""
-_EXTENSION = "stalls"
+STALLS = "stalls"
+"""The name of the extension."""
 _FORMAT = struct.Struct("<HH")
 """Milliseconds since a stall's end, and of its length."""
 _LENGTH_MAX_MS = 2**16 - 1
@@ -68,7 +69,7 @@ def is_due_to_stalls(seconds: float, stalled_s: float) -> bool:
 
 def claimed_stalls(extensions: Mapping[str, bytes], now: float) -> tuple[Stall, ...]:
     """Return the stalls that a packet lists; none if the list is malformed."""
-    data = extensions.get(_EXTENSION)
+    data = extensions.get(STALLS)
     if not data or len(data) % _FORMAT.size or len(data) > _TOLD * _FORMAT.size:
         return ()
     return tuple(
@@ -102,22 +103,31 @@ class Lateness:
 
     def stop_timer(self, now: float) -> None:
         """The timer has fired, or was cancelled."""
-        self._observe(now)
+        self.stalled_s(now)
         self._due = math.inf
 
     def stalled_s(self, now: float) -> float:
-        """Return the length of all stalls so far; two readings give that of those between them."""
-        self._observe(now)
+        """Return the length of all stalls so far; two readings give that of those between them.
+
+        It records one that has just ended, since other work may get its turn before the timer.
+        """
+        if (late_s := now - self._due) > _STALL_S:
+            self._stalls.append(Stall(self._due, now))
+            self._due = self._resumed_at = now
+            self._stalled_s += late_s
+            self._debt_s = min(self._debt_s + min(late_s, _DEBT_PER_STALL_S), _OVERLOAD_S)
+            self.is_overloaded |= self._debt_s == _OVERLOAD_S
         return self._stalled_s
 
     def is_recovering(self, now: float) -> bool:
         """See the function of that name."""
-        self._observe(now)
+        self.stalled_s(now)
         return is_recovering(self._stalls, now)
 
     def extensions(self, now: float) -> dict[str, bytes]:
         """Return the latest stalls as extensions of a packet; nothing if there were none."""
-        self._observe(now)
+        if now > self._due:
+            self.stalled_s(now)
         if now - self._resumed_at >= _TOLD_FOR_S:
             return {}
         told = b"".join(
@@ -125,16 +135,7 @@ class Lateness:
             for one in self._stalls
             if now - one.ended < _TOLD_FOR_S
         )
-        return {_EXTENSION: told}
-
-    def _observe(self, now: float) -> None:
-        """Record a stall that has just ended; other work may get its turn before the timer."""
-        if (late_s := now - self._due) > _STALL_S:
-            self._stalls.append(Stall(self._due, now))
-            self._due = self._resumed_at = now
-            self._stalled_s += late_s
-            self._debt_s = min(self._debt_s + min(late_s, _DEBT_PER_STALL_S), _OVERLOAD_S)
-            self.is_overloaded |= self._debt_s == _OVERLOAD_S
+        return {STALLS: told}
 
 
 def _milliseconds(seconds: float) -> int:

@@ -27,8 +27,8 @@ from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.trust import ProofQueue
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import SAMPLE_EVERY_S
-from p2pfl.node.timeouts import STALLED_S
 from p2pfl.node.training.stop import Finished, limit_s, stop_reason
+from p2pfl.node.work import STALLED_S
 from p2pfl.ports import (
     DeviceMonitor,
     Discovery,

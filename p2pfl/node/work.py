@@ -1,16 +1,19 @@
-"""Helpers that run whole-vector work on the event loop without blocking it."""
+"""Helpers for the event loop: whole-vector work that does not block it, and timeouts."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
-from typing import Any, Protocol, TypeAlias, TypeVar
+from contextvars import ContextVar
+from types import TracebackType
+from typing import Any, Protocol, Self, TypeAlias, TypeVar
 
 import numpy as np
 
+from p2pfl.core.lateness import TIMER_S
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.node.timeouts import MOST_ADDED_S, RunningTimeout
 from p2pfl.ports import REQUEST_PROGRESS, Executor, RequestProgress, Scratch
 from p2pfl.support.pages import page_out
 
@@ -18,6 +21,13 @@ T = TypeVar("T")
 
 _READINGS = 4
 """How often a request's progress is read within one `inactivity_timeout`."""
+
+MOST_ADDED_S = 30.0
+"""To a request's timeout, for stalls. After a longer sleep it is unlikely to be answered."""
+
+STALLED_S: ContextVar[Callable[[], float]] = ContextVar("stalled_s", default=lambda: 0.0)
+"""Reads `Lateness.stalled_s` of the node whose task is running.
+As a context variable, it passes through any wrapper of a transport."""
 
 Post: TypeAlias = Callable[[Callable[[], None]], None]
 """Has the node's thread call a function, without waiting for it."""
@@ -62,6 +72,55 @@ class Signal:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._event.wait()
+
+
+class RunningTimeout:
+    """As `asyncio.timeout`, but without the time in which this node did not run.
+
+    A reply may have waited in the kernel all that time, so the peer has not been silent.
+
+    Args:
+        most_added_s: stalls put it off by no more than this.
+    """
+
+    def __init__(self, seconds: float, most_added_s: float = math.inf) -> None:
+        self._seconds, self._most_added_s = seconds, most_added_s
+        self._loop, self._read = asyncio.get_running_loop(), STALLED_S.get()
+        self._timeout = asyncio.timeout(None)
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def __aenter__(self) -> Self:
+        await self._timeout.__aenter__()
+        self.restart(self._seconds)
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._timeout.__aexit__(kind, error, traceback)
+
+    def restart(self, seconds: float) -> None:
+        """Allow so long from now on, unless the time has run out already."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._timeout.when() is None:
+            due = self._loop.time() + seconds
+            self._timer = self._loop.call_at(due, self._on_timer, due, self._read(), 0.0)
+
+    def _on_timer(self, due: float, stalled_before_s: float, added_s: float) -> None:
+        stalled_s = self._read() - stalled_before_s
+        # the first stall may have begun one timer before it was measured
+        owed_s = min(stalled_s + TIMER_S, self._most_added_s) if stalled_s else 0.0
+        if owed_s > added_s:
+            again = self._on_timer, due, stalled_before_s, owed_s
+            self._timer = self._loop.call_at(due + owed_s, *again)
+        else:
+            self._timeout.reschedule(due)
 
 
 @asynccontextmanager

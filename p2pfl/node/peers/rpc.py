@@ -18,7 +18,7 @@ from p2pfl.core.events import REJECTED, Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import pack_ratio
 from p2pfl.core.exchange.mixing import Mixing, MixResult
-from p2pfl.core.lateness import Lateness, claimed_stalls, overlap_s
+from p2pfl.core.lateness import STALLS, Lateness, claimed_stalls, overlap_s
 from p2pfl.core.limits import FREE_PER_ADDRESS, FREE_PER_HOST, ContactBackoff, put_bounded
 from p2pfl.core.links.cpu_load import claimed_load
 from p2pfl.core.membership import Membership
@@ -75,8 +75,7 @@ from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.throttle import Throttle
-from p2pfl.node.timeouts import MOST_ADDED_S, RunningTimeout
-from p2pfl.node.work import inactivity_timeout
+from p2pfl.node.work import MOST_ADDED_S, RunningTimeout, inactivity_timeout
 from p2pfl.ports import Clock, Learner, Transport
 
 log = logging.getLogger(__name__)
@@ -336,8 +335,8 @@ class Rpc:
         self.rest.on_news(packet.quiet_s, now)
         link = self.state.times.of(packet.sender)
         link.rate_limit = min(packet.rate_limit or math.inf, self._rate_limit or math.inf)
-        if (stalls := claimed_stalls(packet.extensions, now)) or link.stalls:
-            self.state.times.on_stalls(packet.sender, stalls, now)
+        if link.stalls or STALLS in packet.extensions:
+            self.state.times.on_stalls(packet.sender, claimed_stalls(packet.extensions, now), now)
         if isinstance(packet.body, Flow):
             link.load = claimed_load(packet.extensions)
         for rider in self.weights_riders:
@@ -484,7 +483,8 @@ class Rpc:
             self._hosts.answered(host)
             now = self.clock()
             stalled_s = self.lateness.stalled_s(now) - stalled_before_s
-            stalled_s += overlap_s(claimed_stalls(reply.extensions, now), started, now)
+            if STALLS in reply.extensions:
+                stalled_s += overlap_s(claimed_stalls(reply.extensions, now), started, now)
             result = self._check_reply(address, packet, reply, expected, now - started, stalled_s)
             result.stalled_s = min(stalled_s, result.seconds)
             return result
