@@ -19,7 +19,7 @@ import numpy as np
 
 from p2pfl.core.generations import generation_of, is_behind
 from p2pfl.core.membership.peer_table import Peer
-from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.results.node_state import NodeState
 from p2pfl.core.results.provenance import (
     DAY_S,
@@ -99,10 +99,11 @@ class SharedModel:
         last = model.provenance.contributors if model else {}
         limit = node.config.limits.max_peers
         self.record = MemberRecord(node.id, node.peers, node.trust.is_banned, limit, clock())
-        # a table's layout changes with its columns, which leaves the counts of its classes valid
-        classes = node.layout.facts.get("classes", "").encode()
-        self._classes = blake2b(classes or node.layout.digest.encode(), digest_size=8).hexdigest()
-        self.record.restore(saved.provenance, (self._classes, node.layout.digest), clock())
+        # new columns or a new scaling change the layout, but leave the counts of classes valid
+        layout = node.layout
+        self._classes = _digest(layout.facts.get("classes") or Layout(layout.entries).digest)
+        of_earlier_releases = _digest(layout.digest), layout.digest
+        self.record.restore(saved.provenance, (self._classes, *of_earlier_releases), clock())
         self.contributors = Contributors(self.record, last)
         before = saved.provenance
         score = before.score and replace(before.score, is_exact=False)
@@ -361,6 +362,10 @@ class SharedModel:
             teacher=teacher,
             kept_classes=self.teachers.kept_classes,
         )
+
+
+def _digest(text: str) -> str:
+    return blake2b(text.encode(), digest_size=8).hexdigest()
 
 
 def _without_weights(provenance: Provenance) -> Checkpoint:

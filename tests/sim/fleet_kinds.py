@@ -37,7 +37,6 @@ RESUMING, LOADING, INSISTING, FORGETTING = LOOPS = (
 PRIVACY = PrivacyConfig(epsilon=3, members=1, hours=0)
 _ODD_UNIT = 1000.0
 """Each device's table has the column with its own number in this unit."""
-_CLASSES = ", ".join(map(str, range(DEVICES_MAX + 1)))
 _SAVE_EVERY = 10
 """A loop saves its weights after so many updates, and at its end."""
 
@@ -128,9 +127,7 @@ class _Site:
 
     def learner(self, spec):
         tracer = copy(self._tracer)
-        tracer.layout = replace(
-            LAYOUT, facts={SCALING: spec.model_dump_json(), "classes": _CLASSES}
-        )
+        tracer.layout = replace(LAYOUT, facts={SCALING: spec.model_dump_json()})
         return tracer
 
     def convert(self, found, learner):
