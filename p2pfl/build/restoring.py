@@ -27,11 +27,19 @@ async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
         ConfigError: there is no such model, or the node may not restore it; nothing has changed.
     """
     _check_mode(node, is_anew=choice.lower() == INITIAL, is_study=is_study)
-    assert node.restoring is not None
     check_right(node, "restore")
     # a spec without a denied site comes first; the node that has it gets this request again
     while node.expects_new_model and node.expects_new_model():  # noqa: ASYNC110
         await asyncio.sleep(_POLL_S)
+    node.is_restoring = True
+    try:
+        return await _restore(node, choice)
+    finally:
+        node.is_restoring = False
+
+
+async def _restore(node: Node, choice: str) -> dict[str, Any]:
+    assert node.restoring is not None
     await node.prepare_export()  # so that every name means what `p2pfl models` shows for it
     live = LiveRestore(node, node.restoring, node.convert)
     chosen, replaced = await live.restore(choice)

@@ -190,6 +190,8 @@ async def _next_learner(follower: Follower, view: NodeView, node: Node) -> Learn
     await _until_run_goes_on(node)
     learner = await follower.next_learner(view)
     await _until_run_goes_on(node)
+    while node.is_restoring:  # noqa: ASYNC110 (or the next node would restore again)
+        await asyncio.sleep(_ENDED_POLL_S)
     return learner
 
 

@@ -122,6 +122,7 @@ class Node:
         has_sealer: is set once there is one; a loop's node gets it with its plan.
         lockstep: the node's side of a lockstep's rounds; None in gossip.
         convert, expects_new_model: are set if a follower changes its model; see `model_change.py`.
+        is_restoring: a restore is yet to be answered, so no follower replaces the node.
 
     Args:
         node_id: the node's identity, in hex digits; names are only labels.
@@ -168,6 +169,7 @@ class Node:
     puller: Puller
     convert: Callable[[StoredModel], Checkpoint | None] | None = None
     expects_new_model: Callable[[], bool] | None = None
+    is_restoring = False
 
     def __init__(
         self,

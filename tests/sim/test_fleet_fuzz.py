@@ -51,6 +51,7 @@ FOUND_AT_OTHER_KINDS = {
     82: "sites gave up a new relay after one lost probe",
     216: "a loop gave its spoilt weights the rank of a restore",
     1013: "a new scaling made a relay forget the classes of the absent",
+    2045: "a new spec came before a restore was answered, which then ran twice",
 }
 
 
