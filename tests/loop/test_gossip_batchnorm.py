@@ -10,6 +10,7 @@ from tests.loop.programs import Loops, join, meet
 from tests.sim.sites import until
 
 torch = pytest.importorskip("torch")
+DataLoader = torch.utils.data.DataLoader
 
 FREEZE = {"freeze_batchnorm": True}
 
@@ -210,6 +211,55 @@ def test_beside_a_member_that_does_not_correct_both_normalise_as_that_one_does()
     a, b = world().together(a=Site(0), b=Site(8, 140, train={"freeze_batchnorm": False}))
     assert a.means[-1] == pytest.approx(-8 / 3, abs=0.4)
     assert b.means[-1] == pytest.approx(0, abs=0.01)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("train", "mean"), [({}, -0.8), (FREEZE, -4 / 3)])
+def test_a_large_model_that_the_node_reads_in_place_does_the_same(train, mean, monkeypatch):
+    monkeypatch.setattr("p2pfl.loop.background.learner.PART_VALUES", 0)
+    a, _ = world().together(a=Site(0, train=train), b=Site(8, 140, train=train))
+    assert a.means[-1] == pytest.approx(mean, abs=0.25)
+    assert a.served == pytest.approx(a.means[-1], abs=0.03)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:::lightning.*")  # its advice and deprecations
+def test_lightning_is_corrected_between_its_validations(tmp_path):
+    lightning = pytest.importorskip("lightning")
+    from p2pfl.integrations.lightning import SwarmCallback
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.norm, self.trained, self.validated = torch.nn.BatchNorm1d(1, momentum=0.5), [], []
+
+        def training_step(self, x):
+            self.trained.append((mean := self.norm(x).mean()).item())
+            return mean
+
+        def validation_step(self, x):
+            self.validated.append(self.norm(x).mean().item())
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 1e-6)
+
+    def program(level):
+        module, x = Module(), Site(level).x
+        trainer = lightning.Trainer(
+            max_epochs=5,
+            callbacks=[SwarmCallback("loop", quiet=True)],
+            default_root_dir=tmp_path,
+            logger=False,
+            enable_checkpointing=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+        )
+        trainer.fit(module, *(DataLoader([x] * count, batch_size=None) for count in (30, 1)))
+        return module
+
+    a, _ = world().together(a=lambda: program(0), b=lambda: program(8))
+    assert [*a.trained[100:140], a.validated[-2]] == pytest.approx([-0.8] * 41, abs=0.3)
+    assert not a.norm._forward_hooks
 
 
 @pytest.mark.slow
