@@ -265,13 +265,6 @@ class VirtualLoop(asyncio.BaseEventLoop):
             self._end_stall(host, stall)
         self.resume(host)
 
-    def stalled_s(self, host: HostContext | None) -> float:
-        """For how long a host has been stalled so far, in all."""
-        if host is None:
-            return 0.0
-        lasting_ns = self.now_ns - host.stalled_since_ns if host.stalls else 0
-        return (host.stalled_ns + lasting_ns) / NS
-
     def _end_stall(self, host: HostContext, stall: object) -> None:
         if stall in host.stalls:
             host.stalls.remove(stall)
@@ -349,10 +342,14 @@ def run(main: Coroutine[Any, Any, T]) -> T:
 def stall_meter() -> Callable[[], float]:
     """Return a function that tells for how long the calling host has been stalled since now."""
     loop, host = asyncio.get_running_loop(), HOST.get()
-    if not isinstance(loop, VirtualLoop):
+    if host is None or not isinstance(loop, VirtualLoop):
         return lambda: 0.0
-    before_s = loop.stalled_s(host)
-    return lambda: loop.stalled_s(host) - before_s
+
+    def stalled_s(before_s: float = 0.0) -> float:
+        lasting_ns = loop.now_ns - host.stalled_since_ns if host.stalls else 0
+        return (host.stalled_ns + lasting_ns) / NS - before_s
+
+    return partial(stalled_s, stalled_s())
 
 
 async def compute(seconds: float) -> None:
