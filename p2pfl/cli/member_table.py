@@ -7,9 +7,9 @@ from typing import Any
 
 from p2pfl.cli.output import table_lines
 from p2pfl.core.wire.messages import Status
-from p2pfl.dashboard.view import DENIED, FORMER, HEARD_OF, LEFT, format_value, node_rows
+from p2pfl.dashboard.view import DENIED, FORMER, HEARD_OF, LEFT, SLOW, format_value, node_rows
 
-_NOT_ALIVE = (Status.SUSPECT, Status.DEAD, LEFT, HEARD_OF, *FORMER)
+_NOT_ALIVE = (Status.SUSPECT, Status.DEAD, SLOW, LEFT, HEARD_OF, *FORMER)
 _NAME_MAX = 64
 """No honest name is longer, and the longest sets the width of every row."""
 _USUAL = ("training", "unknown")

@@ -87,7 +87,10 @@ class SpeedWatch(Protocol):
         """Take the latest counts, and return what says who lags and who is slow."""
 
     def slow_members(self) -> set[str]:
-        """Return the ids of the members that are here, and far below their usual pace."""
+        """Return the ids of the members that are far below their usual pace, and have not gone."""
+
+    def is_still_there(self, peer: str) -> bool:
+        """Tell a slow member from one that has gone."""
 
     def warnings(self) -> list[str]:
         """Return what is to be said of members that count too little."""

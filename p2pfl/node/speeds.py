@@ -99,8 +99,15 @@ class Speeds:
         return self._counts
 
     def slow_members(self) -> set[str]:
-        """Return the ids of the members that are here, and far below their usual pace."""
-        return set(filter(self._node.peers.is_member, self._counts.long_slow(self._node.clock())))
+        """Return the ids of the members that are far below their usual pace, and have not gone."""
+        return set(filter(self.is_still_there, self._counts.long_slow(self._node.clock())))
+
+    def is_still_there(self, peer: str) -> bool:
+        """Tell a slow member from one that has gone; between its bursts it may be declared dead."""
+        node = self._node
+        if node.peers.has_left(peer) or node.trust.is_banned(peer):
+            return False
+        return node.peers.is_member(peer) or self._counts.has_stepped_lately(peer, node.clock())
 
     def warnings(self) -> list[str]:
         """Return one warning of each kind at most, for as long as its cause lasts."""
@@ -138,7 +145,7 @@ class Speeds:
         self._too_slow = _count_too_little(speeds, weighting.intended(self._node))
         self._warnings = []
         lasting = self._too_slow & was_too_slow  # a cold start or a single stall passes
-        if not lasting:
+        if not lasting or self._node.lateness.is_overloaded:  # its own warning has the cause
             return
         slowest = min(speeds[member].high for member in lasting)
         faster = [member for member, speed in speeds.items() if slowest < _TOO_LITTLE * speed.low]

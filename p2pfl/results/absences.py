@@ -201,9 +201,13 @@ class Absences:
             log.warning("%s", self._described(one)["text"])
 
     def _surely_away(self, members: Iterable[str]) -> list[str]:
-        """Leave out the suspects, who may yet refute."""
+        """Leave out the suspects, who may yet refute, unless they are slow."""
         peers, away = self._node.peers, sorted(self._record.away.intersection(members))
-        return [one for one in away if peers.is_alive(one) or not peers.is_member(one)]
+        return [
+            one
+            for one in away
+            if peers.is_alive(one) or not peers.is_member(one) or self._record.is_slow(one)
+        ]
 
     def _described(self, node: str) -> dict[str, Any]:
         one = self._record.known[node]
@@ -216,7 +220,7 @@ class Absences:
         whose = f"of {name}" if one.stated else f"that {name} may have"
         # a namesake may be the same device, with a new id and other data
         fix = f"if it has gone for good, run `p2pfl retire {node[:8]}`; " if has_namesake else ""
-        is_slow = record.is_slow(node) and self._node.peers.is_member(node)
+        is_slow = record.is_slow(node) and self._node.speeds.is_still_there(node)
         return {
             "node": node,
             "name": one.name,

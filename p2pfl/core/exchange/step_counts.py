@@ -212,6 +212,11 @@ class StepCounts:
         paces = self._paces
         return {peer for peer in self.slow if now - paces[peer].slow_since > paces[peer].patience_s}
 
+    def has_stepped_lately(self, member: str, now: float) -> bool:
+        """Return whether a member's count has grown within `BREAK_S`, whether or not it is here."""
+        counter = self._counters.get(member)
+        return counter is not None and now - counter.changed_at <= BREAK_S
+
     def counts(self) -> dict[str, int]:
         """Return the counts of all that are not in a break."""
         return {member: counter.count for member, counter in self._stepping.items()}

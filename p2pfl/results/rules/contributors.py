@@ -49,7 +49,9 @@ class Contributors:
         """Take what the record has just found; the steps of the `idle` do not count."""
         record, silent = self._record, self._record.silent()
         for peer, before, left_at in advances:
-            if left_at is not None and silent and peer.node in record.here:
+            # a starved member comes and goes all the time, and that is no sleeping in turn
+            is_back = silent and peer.node in record.here
+            if is_back and left_at is not None and left_at <= self._last_seen_at(peer.node):
                 self._on_return(left_at, now)
             is_peer = peer.node != record.me
             was_partner = is_peer and peer.node in self.last and record.me in self.last
@@ -67,11 +69,16 @@ class Contributors:
         for node in (*idle, *(self._parts.keys() - record.known.keys())):
             self._parts.pop(node, None)
         for node in silent:
-            is_asleep = self._sleep_from <= record.known[node].counted_at <= self._sleep_until
+            is_asleep = self._sleep_from <= self._last_seen_at(node) <= self._sleep_until
             if is_asleep and len(self.awaited) - 1 > max(_AWAKE_MIN * self._largest, 1):
                 self.awaited.discard(node)
         self.awaited -= record.crowded_out
         self.awaited -= {node for node in self.awaited - record.here if record.is_excluded(node)}
+
+    def _last_seen_at(self, node: str) -> float:
+        """Return when a member last told a count; for one that lags, when it last kept pace."""
+        one = self._record.known[node]
+        return one.trained_at if node in self._record.lagging else one.counted_at
 
     def _on_return(self, left_at: float, now: float) -> None:
         """A member has come while another is silent, so the devices sleep in turn.
