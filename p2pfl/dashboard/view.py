@@ -31,6 +31,7 @@ HEARD_OF = "only heard of"
 """State of a member known only from rumours, whatever status they give it."""
 
 SLOW = "slow"
+_SLOW_ON_PURPOSE = "throttled", "resting", "downloading"
 
 LEFT = "left"
 """State of a member that shut down gracefully."""
@@ -414,8 +415,9 @@ def _state(member: Mapping[str, Any], reported: object, absence: Mapping[str, An
         return absence["state"]
     if not member["is_met"]:
         return HEARD_OF
-    # any other reported state gives the reason, and a starved member is suspected again and again
-    if member.get("is_slow") and reported in (None, "", "training"):
+    # a starved member is suspected again and again; a live one's own report may give the reason
+    has_reason = member["status"] == Status.ALIVE and reported in _SLOW_ON_PURPOSE
+    if member.get("is_slow") and not has_reason:
         return SLOW
     if member["status"] == Status.ALIVE:
         return reported or "unknown"

@@ -104,12 +104,12 @@ def needed_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> 
 def teacher_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> int:
     """Estimate the most that keeping absent members' classes adds (`results/absences.py`).
 
-    That is the teacher and two later means, unless they live in files, and torch's own copy.
+    That is two teachers and two later means, unless they live in files, and torch's own copy.
     """
     may_teach = config.may_keep_classes and config.kept_models_bytes != 0
     if learner.class_rows is None or learner.plan or not may_teach:
         return 0
-    return 4 * learner.layout.size * ((0 if has_files else 3) + (learner.training_bytes > 0))
+    return 4 * learner.layout.size * ((0 if has_files else 4) + (learner.training_bytes > 0))
 
 
 def forked_bytes(config: DeviceConfig, learner: Learner, *, is_forked_once: bool) -> int:

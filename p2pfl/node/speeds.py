@@ -162,14 +162,15 @@ class Speeds:
     def _observe(self) -> None:
         node = self._node
         now = node.clock()
-        peers = self._gossiping_peers()
-        counts = {peer: node.members.steps_of(peer) for peer in peers}
+        counts, first_hand = node.peers.step_counts(self._gossiping_peers())
         if self._is_gossiping and node.learner.has_data and not node.state.rule.schedule.is_idle:
             counts[node.id] = node.state.own_steps
         rest_s = node.rest.pause_s(now)
         self._counts.observe(node.state.own_steps, counts, now, rest_s)
         if self._judges_pace:
-            first_hand = {peer: node.peers.stated_steps(peer) for peer in peers}
+            # a starved member's bursts may be too short to refute that it is dead
+            if others := self._counts.known_peers() - first_hand.keys():
+                first_hand |= node.peers.step_counts(others - node.peers.unsuspected())[1]
             self._counts.judge(first_hand, now, is_paced=bool(rest_s or self.waits_for()))
 
     @property

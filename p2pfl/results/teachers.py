@@ -1,8 +1,11 @@
 """Owns the earlier model that teaches the classes of absent members (`absences.py`).
 
 The *teacher* is the mean from when all last trained together, unless somebody was already away: it
-must then know what the rest have learnt since. A silent departure is noticed only seconds later, so
-a copy may teach only once all who are present have trained on. The teacher outlasts a restart.
+must then know what the rest have learnt since. Once those are back, the first teacher returns too,
+or each stall of another member would cost a little more of the first one's classes.
+
+A silent departure is noticed only seconds later, so a copy may teach only once all who are present
+have trained on. The present teacher outlasts a restart.
 After a catch-up or a restore, the new weights stand in for it, until a peer gives its own
 (`handover.py`).
 """
@@ -65,6 +68,7 @@ class Teachers:
         self._lineage = node.state.lineage
         self._copied_at = self._replaced_at = -math.inf
         self._teacher: Checkpoint | None = None
+        self._first: tuple[Checkpoint, set[int]] | None = None  # with its classes
         self._confirmed: Checkpoint | None = None
         self._unconfirmed: Checkpoint | None = None
         self._written_id = ""
@@ -77,11 +81,18 @@ class Teachers:
         """
         if self._lineage != self._state.lineage:
             self._lineage, self._replaced_at = self._state.lineage, self._clock()
-            self._teacher = self._confirmed = self._unconfirmed = None
+            self._teacher = self._first = self._confirmed = self._unconfirmed = None
         before, self.kept_classes = self.kept_classes, tuple(np.flatnonzero(kept).tolist())
+        if self._first is not None and not self._first[1] <= set(self.kept_classes):
+            self._first = None  # its member has returned, and has trained since
         if not self.kept_classes:
             self._teacher = self.stand_in = None
+        elif self._first is not None and self._first[1] == set(self.kept_classes):
+            self._teacher, self._first, self.stand_in = self._first[0], None, None
         elif self._teacher is None or set(self.kept_classes) - set(before):
+            is_sound = self.stand_in is None and set(before) < set(self.kept_classes)
+            if self._teacher is not None and self._first is None and is_sound:
+                self._first = self._teacher, set(before)
             self._teacher = self._confirmed or self._unconfirmed or await self._copy()
             left_at = (self._record.known[one].trained_at for one in self._record.away)
             was_there = self._confirmed and any(at > self._replaced_at for at in left_at)

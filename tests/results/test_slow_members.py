@@ -40,7 +40,6 @@ def test_a_starved_members_classes_are_kept_also_over_a_restart(stall_s, run_s, 
         before = recall(a)
         async with stalling(c.context, stall_s, run_s):
             await asyncio.sleep(20)
-            await until(lambda: a.node.peers.is_alive(c.node.id))
             status = describe(a.node)
             assert "keeping classes of c, slow since" in status["kept_classes"][0]["text"]
             assert [text for text in status["warnings"] if text.startswith("slow, ")]
@@ -59,6 +58,22 @@ def test_a_starved_members_classes_are_kept_also_over_a_restart(stall_s, run_s, 
 
     play(story)
     assert caplog.text.count("slow, at under a quarter of the usual pace: c") == 3
+
+
+@pytest.mark.slow
+def test_a_starved_member_is_still_waited_for_while_another_stalls_now_and_then():
+    async def story(world, a, b, c, d):
+        world.start(d)
+        await asyncio.sleep(25)
+        async with stalling(c.context, 8, 0.3):
+            await asyncio.sleep(30)
+            async with stalling(b.context, 3.5, 6):
+                for _ in range(20):
+                    await asyncio.sleep(2)
+                    assert c.node.id in a.node.keeper.shared.contributors.awaited
+                    assert states(a.node)["c"] == "slow"
+
+    play(story, train={"rest_s": 0})
 
 
 def test_a_stall_of_seconds_leaves_the_served_model_as_good_as_it_was():

@@ -30,6 +30,21 @@ def teacher(host):
     return host.node.learner._teacher.weights.tobytes()
 
 
+def test_the_first_teacher_returns_with_the_second_member():
+    async def story(world, a, b, c, d):
+        await world.stop(c)
+        await asyncio.sleep(2)
+        first = teacher(a)
+        await world.stop(b)
+        await asyncio.sleep(2)
+        assert teacher(a) != first
+        world.start(b)
+        await asyncio.sleep(6)
+        assert (kept(a), teacher(a)) == ([2], first)
+
+    play(story, owner=Y, train={"steps_max": 2})
+
+
 @pytest.mark.parametrize(
     "model",
     [MLP(3, 3), pytest.param(MLP(3, 260, 260, 3), marks=pytest.mark.slow)],

@@ -16,7 +16,7 @@ has left. What a member's silence does depends on how long its count has stood s
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import KeysView, Mapping
 from dataclasses import dataclass
 from statistics import median_low
 
@@ -69,7 +69,10 @@ class _Counter:
 
     def is_leap(self, count: int, gap_s: float) -> bool:
         """Whether this count would double the mean, as when the own clock has stood still."""
-        return self.is_measured and count - self.count > self.steps + 2 * self.speed * gap_s
+        steps = count - self.count
+        return (
+            steps > self.steps and self.is_measured and steps > self.steps + 2 * self.speed * gap_s
+        )
 
     def advance(self, count: int, now: float) -> None:
         """Take a higher count."""
@@ -114,7 +117,7 @@ class StepCounts:
         self._stepping: dict[str, _Counter] = {}
         self._own_steps = 0
         self._observed_at = -math.inf
-        self._running_s = self._earned_s = 0.0
+        self._running_s = self._earned_s = self._own_speed = 0.0
 
     def observe(self, own_steps: int, counts: Mapping[str, int], now: float, rest_s: float) -> None:
         """Take the present counts; the members that are not among them are gone for now.
@@ -142,9 +145,11 @@ class StepCounts:
                 self.standing.add(member)
             elif counter.gaps:
                 self._stepping[member] = counter
-        if own := self._stepping.get(self._me):
+        own = self._stepping.get(self._me)
+        self._own_speed = own.speed if own else 0.0
+        if own:
             most_s = max(_PATIENCE_GAPS * own.gaps[-1], _OBSERVED_EVERY_S)
-            self._earned_s = min(self._earned_s + taken / own.speed, most_s, own.patience_s)
+            self._earned_s = min(self._earned_s + taken / self._own_speed, most_s, own.patience_s)
         else:
             self._earned_s = _OBSERVED_EVERY_S
 
@@ -163,12 +168,12 @@ class StepCounts:
         self._running_s += passed_s
         self._earned_s -= passed_s
         for peer, count in first_hand.items():
-            pace = self._pace_of(peer)
+            pace = self._paces.get(peer) or self._new_pace(peer)
             if count != pace.count:
                 self._judge(peer, pace, count, now)
 
     def _judge(self, peer: str, pace: UsualPace, count: int, now: float) -> None:
-        pace.judge(count, self._running_s, self._speed_beside(peer), now)
+        pace.judge(count, self._running_s, self._own_speed or self._slowest_beside(peer), now)
         counter = self._stepping.get(peer)
         if pace.shortfall_s:
             self.lagging.add(peer)
@@ -182,18 +187,15 @@ class StepCounts:
         self.lagging.discard(peer)
         self.slow.discard(peer)
 
-    def _speed_beside(self, peer: str) -> float:
-        """Return this node's speed; if it does not train, that of the slowest other member."""
-        if own := self._stepping.get(self._me):
-            return own.speed
+    def _slowest_beside(self, peer: str) -> float:
+        """Return the speed that stands for this node's own, if it does not train."""
         others = (one.speed for member, one in self._stepping.items() if member != peer)
         return min(others, default=math.inf)
 
-    def _pace_of(self, peer: str) -> UsualPace:
-        if peer not in self._paces:
-            put_bounded(self._paces, peer, UsualPace(), self._limit)
-            self.lagging &= self._paces.keys()
-            self.slow &= self._paces.keys()
+    def _new_pace(self, peer: str) -> UsualPace:
+        put_bounded(self._paces, peer, UsualPace(), self._limit)
+        self.lagging &= self._paces.keys()
+        self.slow &= self._paces.keys()
         return self._paces[peer]
 
     def usual_speeds(self) -> dict[str, float]:
@@ -203,7 +205,7 @@ class StepCounts:
     def restore(self, usual_speeds: Mapping[str, float], now: float) -> None:
         """Continue from what `usual_speeds` has returned."""
         for peer, speed in usual_speeds.items():
-            self._pace_of(peer).begin_slow(speed, _PATIENCE_MIN_S, now)
+            self._new_pace(peer).begin_slow(speed, _PATIENCE_MIN_S, now)
             self.lagging.add(peer)
             self.slow.add(peer)
 
@@ -213,9 +215,12 @@ class StepCounts:
         return {peer for peer in self.slow if now - paces[peer].slow_since > paces[peer].patience_s}
 
     def has_stepped_lately(self, member: str, now: float) -> bool:
-        """Return whether a member's count has grown within `BREAK_S`, whether or not it is here."""
-        counter = self._counters.get(member)
-        return counter is not None and now - counter.changed_at <= BREAK_S
+        """Return whether a peer's count has changed within `BREAK_S`, here or not."""
+        return member in self._paces and now - self._paces[member].heard_at <= BREAK_S
+
+    def known_peers(self) -> KeysView[str]:
+        """Return the ids of all peers whose counts have been judged."""
+        return self._paces.keys()
 
     def counts(self) -> dict[str, int]:
         """Return the counts of all that are not in a break."""

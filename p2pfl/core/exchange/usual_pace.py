@@ -34,6 +34,7 @@ class UsualPace:
         shortfall_s: in seconds of its usual training.
         slow_since: when it became slow; infinity unless it is.
         count, counted_at: its latest count that was judged, and the observer's running time then.
+        heard_at: when that was.
     """
 
     speed: float = 0.0
@@ -42,6 +43,7 @@ class UsualPace:
     slow_since: float = math.inf
     count: float = math.inf
     counted_at: float = 0.0
+    heard_at: float = -math.inf
 
     @property
     def is_slow(self) -> bool:
@@ -56,7 +58,7 @@ class UsualPace:
             speed_max: the observer's own speed.
         """
         steps, seconds = count - self.count, running_s - self.counted_at
-        self.count, self.counted_at = count, running_s
+        self.count, self.counted_at, self.heard_at = count, running_s, now
         if steps < 0 or not self.speed:
             return
         expected_s = (_BACK_SHARE if self.is_slow else SLOW_SHARE) * seconds

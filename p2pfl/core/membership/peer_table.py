@@ -14,7 +14,7 @@ So a swarm has the same trainers on a LAN and behind NATs. Momentum, weighting b
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -166,11 +166,17 @@ class PeerTable:
         steps = member.own_steps if member else 0
         return Peer(node, name or node[:8], steps, self.is_member(node))
 
-    def stated_steps(self, peer: str) -> int:
-        """The count of steps in a peer's latest packet, or that which its voucher has told."""
-        if (member := self._members.member(peer)) is None:
-            return 0
-        return member.own_steps if peer in self.reachability.indirect else member.direct_steps
+    def step_counts(self, peers: Iterable[str]) -> tuple[dict[str, int], dict[str, int]]:
+        """Return these peers' newest counts of steps, and the same without mere rumours.
+
+        For a peer that cannot be heard, its voucher's word is all there is.
+        """
+        known, indirect = self._members.table.known, self.reachability.indirect
+        members = [known[peer] for peer in peers if peer in known]
+        return (
+            {one.node: one.own_steps for one in members},
+            {m.node: m.own_steps if m.node in indirect else m.direct_steps for m in members},
+        )
 
     def incarnation_of(self, peer: str) -> int:
         """How often a peer has been started; negative if that is not known."""

@@ -258,7 +258,9 @@ class MemberRecord:
             is_gone = node not in self.here and now > one.expected_until
             must_train = node in was_away or one.trained_at < self._stalled_before
             is_stalled = must_train and node not in self.training
-            if not (is_gone or is_stalled or self.is_slow(node) or one.paused_in is not None):
+            if not (
+                is_gone or is_stalled or node in self._usual_speeds or one.paused_in is not None
+            ):
                 self.present.add(node)
             elif now - one.trained_at > GIVEN_UP_S:
                 one.is_given_up = True
