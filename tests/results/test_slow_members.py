@@ -66,7 +66,7 @@ def test_a_starved_member_is_still_waited_for_while_another_stalls_now_and_then(
         world.start(d)
         await asyncio.sleep(25)
         async with stalling(c.context, 8, 0.3):
-            await asyncio.sleep(30)
+            await asyncio.sleep(60)  # only its next completed cycle shows that it is still there
             async with stalling(b.context, 3.5, 6):
                 for _ in range(20):
                     await asyncio.sleep(2)
