@@ -333,7 +333,11 @@ class Checks:
         last_ids = dict(zip(log.device[: log.count].tolist(), log.node, strict=False))
         # a model that was begun anew while a device was away has never known its class
         trainers = set(log.device[updates_in(host.node.state.x)].tolist())
+        names = {one.name for one in members if one is not host} if kinds.has_nats else set()
         for device in trainers - {one.place for one in members} - host.node.learner.taught:
+            # by namesakes.py, one whose classes cannot be asked takes the absent member's place
+            if any(one.place == device and one.name in names for one in self._seen):
+                continue
             retired = self._rulings.get(("retired", last_ids[device]))
             denied = self._rulings.get(("denied", last_ids[device]))
             is_member = retired in known and not retired.holds

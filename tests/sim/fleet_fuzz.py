@@ -19,6 +19,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.generations import steps_of
+from p2pfl.core.wire.messages import NO_MODEL
 from p2pfl.errors import ConfigError
 from p2pfl.lan.storage.restore import restore
 from p2pfl.sim.faults import Conditions
@@ -105,7 +106,9 @@ class Fleet:
     def _node(self, *, node_id, **arguments):
         host = next(one for one in self.world.hosts if one.disk.node == node_id)
         with outside():
-            return module(self.kinds.package(host), "node").Node(node_id=node_id, **arguments)
+            node = module(self.kinds.package(host), "node").Node(node_id=node_id, **arguments)
+        node.is_restoring = False  # today's `run_following` also reads it at the last release
+        return node
 
     @property
     def now(self):
@@ -322,10 +325,13 @@ class Fleet:
             return await command(host.node, word, is_study=False)
         while True:
             node = host.node
+            if host.place in self.kinds.older:  # it would lose the request
+                node.is_restoring = True
             asking = self.world.loop.create_task(command(node, word, is_study=False))
             while host.node is node and not asking.done():
                 await asyncio.wait([asking], timeout=LOOK_EVERY_S)
             if not asking.cancel():
+                node.is_restoring = False
                 return asking.result()
 
     async def allow(self):
@@ -416,7 +422,9 @@ class Fleet:
 
     def _members(self):
         denied = self._denied()
-        return [host for host in self._hosts(Presence.UP) if host.disk.node not in denied]
+        members = [host for host in self._hosts(Presence.UP) if host.disk.node not in denied]
+        is_blank_relay = len(members) == 1 and members[0].node.layout.digest == NO_MODEL
+        return [] if is_blank_relay else members
 
     async def _meet(self):
         since, checks = self.now, self.checks

@@ -52,6 +52,8 @@ FOUND_AT_OTHER_KINDS = {
     216: "a loop gave its spoilt weights the rank of a restore",
     1013: "a new scaling made a relay forget the classes of the absent",
     2045: "a new spec came before a restore was answered, which then ran twice",
+    3041: "a restore at a stopped site brought a denied one back into the spec",
+    3044: "a site that a relay had denied never told it of its model again",
 }
 
 

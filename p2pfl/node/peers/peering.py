@@ -271,8 +271,9 @@ class Peering:
         result = await self.rpc.send(address, packet, _DESCRIPTION_S)
         if result.packet is not None and await self._introduce_model(address, result.packet):
             return
-        if isinstance(result.body, Ack):
-            self.incompatible.unmark((address,))  # it has taken our model meanwhile
+        is_denied = isinstance(result.body, Refused) and result.body.reason is Reason.DENIED
+        if isinstance(result.body, Ack) or is_denied:
+            self.incompatible.unmark((address,))  # it has taken our model, or is asked again later
             return
         description = result.body.description if isinstance(result.body, Refused) else b""
         name = result.packet.name if result.packet else ""

@@ -135,7 +135,9 @@ class SpecFollower:
             return Offer(spec=self.spec, is_pinned=True)
         before = self._offers.read(node.documents).get(node.id)
         if before is not None and before.sites and self._is_resumed:
-            return before.model_copy(update={"spec": self.spec})
+            # a restored model may have an earlier spec, with a denied site in it
+            without = before.without if before.spec == self.spec else ()
+            return before.model_copy(update={"spec": self.spec, "without": without})
         sites = (node.id, UNKNOWN_SITE) if self._is_resumed else (node.id,)
         return Offer(spec=self.spec, sites=sites, names_all=True)
 
