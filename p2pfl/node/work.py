@@ -117,8 +117,9 @@ class RunningTimeout:
         # the first stall may have begun one timer before it was measured
         owed_s = min(stalled_s + TIMER_S, self._most_added_s) if stalled_s else 0.0
         if owed_s > added_s:
-            again = self._on_timer, due, stalled_before_s, owed_s
-            self._timer = self._loop.call_at(due + owed_s, *again)
+            self._timer = self._loop.call_at(
+                due + owed_s, self._on_timer, due, stalled_before_s, owed_s
+            )
         else:
             self._timeout.reschedule(due)
 
