@@ -128,9 +128,71 @@ def test_names_may_look_like_separators_headers_or_neighbours(tmp_path, ending, 
     assert load_rule(saved(tmp_path, f"drawn{ending}", text)).text == f"edges:{links}"
 
 
+@pytest.mark.parametrize(
+    ("name", "text", "links"),
+    [
+        ("drawn.txt", "from to\nhub a|b\nhub c|d", "a|b--hub,c|d--hub"),
+        ("drawn.txt", '"the hub" a;b\n"the hub" c;d', "a;b--the hub,c;d--the hub"),
+        ("drawn.csv", 'My map\n# from:to\n"a":"b"\n"b":"c"', "a--b,b--c"),
+    ],
+)
+def test_a_header_or_quotes_show_what_divides_a_line(tmp_path, name, text, links):
+    assert load_rule(saved(tmp_path, name, text)).text == f"edges:{links}"
+
+
 def test_a_name_in_a_table_may_begin_like_a_comment(tmp_path):
     assert load_rule(saved(tmp_path, "drawn.csv", "#ops,a\na,b")).text == "edges:#ops--a,a--b"
     assert load_rule(saved(tmp_path, "drawn.txt", "#ops a\na b")).text == "edges:a--b"
+
+
+@pytest.mark.parametrize("separator", [",", " ", ":", "\t", "\t\t"])
+@pytest.mark.parametrize("quote", ["", '"'])
+@pytest.mark.parametrize("header", [[], [["#drawn by hand"], ["from", "to", "km"]]])
+def test_such_a_name_may_be_either_end_whatever_the_separator(tmp_path, separator, quote, header):
+    links = [["#ops", "#dev", "1"], ["a", "#dev", "1"], ["%b", "a", "1"]]
+    rows = [*header, *([f"{quote}{cell}{quote}" for cell in link] for link in links)]
+    if separator == "\t\t" and not header:
+        separator = "\t"  # only a header can say that the second column is not an end
+    path = saved(tmp_path, "drawn.csv", "\n".join(map(separator.join, rows)))
+    assert load_rule(path).text == "edges:#dev--#ops,#dev--a,%b--a"
+
+
+@pytest.mark.parametrize("comment", ["#note", "#drawn by hand", "#src dst", "# a b"])
+def test_a_table_that_blanks_divide_may_still_have_comments(tmp_path, caplog, comment):
+    path = saved(tmp_path, "drawn.csv", f"{comment}\n3 1\n{comment}\n3 2 #far\n3 4")
+    assert load_rule(path).text == STAR
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "links"),
+    [
+        ("drawn.csv", "From;To\na;from\nfrom;to", "a--from,from--to"),
+        ("drawn.csv", "# source,target\nsource,target", "source--target"),
+        ("drawn.txt", "source target\na source\nsource target", "a--source,source--target"),
+        ("drawn.txt", "source target\na b\nsource target\nb c", "a--b,b--c"),
+    ],
+)
+def test_a_row_like_the_header_is_a_link_if_it_names_a_vertex(tmp_path, name, text, links):
+    assert load_rule(saved(tmp_path, name, text)).text == f"edges:{links}"
+
+
+@pytest.mark.parametrize(
+    ("text", "is_doubtful"),
+    [
+        ("0,1\n0,2\n1,2", True),
+        ("0,1\n1,2\n2,3", True),
+        ("0,1,2\n0,2,7\n1,2,9", True),
+        ("0,1\n1,0\n1,2", False),  # the same graph either way
+        ("0,1\n0,2\n1,3", False),  # in two parts without it
+        ("0,1,7\n0,2,7\n1,2,9", False),
+        ("0 1\n0 2\n1 2", False),
+        ("source,target\n0,1\n0,2\n1,2", False),
+    ],
+)
+def test_a_link_that_may_be_pandas_default_header_gets_a_note(tmp_path, caplog, text, is_doubtful):
+    assert ("0", "1") in load_rule(saved(tmp_path, "drawn.csv", text)).links
+    assert ("may be pandas' header" in caplog.text) == is_doubtful
 
 
 @pytest.mark.parametrize("ending", ENDINGS)

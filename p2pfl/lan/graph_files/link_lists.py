@@ -32,8 +32,7 @@ def read_link_list(content: bytes, count: VertexCount, *, is_table: bool = False
     header, body, has_separator = split_rows(content, is_table=is_table)
     columns = end_columns(header) if header else None
     if header is not None and columns is not None:
-        links = _counted((row for row in body if not _repeats(row, header)), columns, count)
-        graph = _with_header(header, columns, list(links))
+        graph = _with_header(header, columns, _links_below(header, columns, body, count))
     else:
         # the first row may be a header, whose names are no vertices
         rows = list(chain(islice(body, 1), _counted(body, (0, 1), count)))
@@ -49,8 +48,23 @@ def _counted(rows: Iterator[Row], columns: tuple[int, int], count: VertexCount) 
         yield row
 
 
+def _links_below(
+    header: list[str], columns: tuple[int, int], body: Iterator[Row], count: VertexCount
+) -> list[Row]:
+    """Leave out the header where it comes again, as in joined files, unless it names a vertex."""
+    links, repeats = [], []
+    for row in body:
+        if _repeats(row, header):
+            repeats.append(row)
+        else:
+            links += _counted(iter([row]), columns, count)
+    if not (links and repeats):
+        return links + repeats
+    ends = {row.cells[at] for row in links for at in columns if at < len(row.cells)}
+    return links + [row for row in repeats if any(row.cells[at] in ends for at in columns)]
+
+
 def _repeats(row: Row, header: list[str]) -> bool:
-    """Whether a row is the header again, as in files that were joined."""
     is_text = any(cell.isalpha() for cell in row.cells[:3])  # most rows need no closer look
     return is_text and [name_key(cell) for cell in row.cells] == header
 
@@ -95,6 +109,12 @@ def _without_header(rows: list[Row], *, has_separator: bool, is_table: bool) -> 
         log.warning(
             "topology: %s is taken for a header; %s", quoted(", ".join(first)), _NAME_THE_ENDS
         )
+    elif has_separator and _may_be_default_header(table):
+        log.warning(
+            "topology: the first row is taken for a link between 0 and 1, but may be pandas' "
+            "header; to tell which, %s",
+            _NAME_THE_ENDS,
+        )
     if _may_be_vertices(table) or _may_be_numbered(table):
         log.warning(
             "topology: only the first two columns are taken for a link's ends; if the file has "
@@ -125,6 +145,14 @@ def _is_header(table: list[list[str]]) -> bool:
     are_numbers = all(whole_number(end).isdecimal() for end in others)
     key = whole_number if are_numbers else _spelling_key
     return bool(others) and {*map(key, ends)}.isdisjoint(map(key, others))
+
+
+def _may_be_default_header(table: list[list[str]]) -> bool:
+    """Whether the first row numbers the columns, and the rest is another connected graph."""
+    if len(table) < 2 or table[0] != [str(at) for at in range(len(table[0]))]:
+        return False
+    rest = nx.Graph(tuple(map(whole_number, row[:2])) for row in table[1:])
+    return not rest.has_edge("0", "1") and bool(nx.is_connected(rest))
 
 
 # --- tables of other shapes ----------------------------------------------------------------------

@@ -39,9 +39,14 @@ _MARKED_LINE = re.compile(r'^ *"?[#%].*$', re.MULTILINE)
 _BRACKETS = re.compile(r"\([^()\n]*\)|\{[^{}\n]*\}")
 _INDEXED = re.compile(r"\t.*\n\S")
 """pandas begins its header with an empty cell, and each row with a number."""
-_SEPARATOR = re.compile(r"[,;|\t]")
+_ANY_SEPARATOR = ",;|\t: "
 _FIELD = re.compile(r'"([^"]*)"|(\{.*\}|\([^(),]*(?:, [^(),]*)+\)(?!\S))|([#%].*)|(\S+)')
 """Between blanks: a name in quotes, networkx's attributes or tuple, a comment, or a word."""
+_TABLE_FIELD = re.compile(_FIELD.pattern.replace("([#%].*)", r"([#%](?![^\s#%]).*)"))
+"""The same, but a word such as `#general` is a name."""
+_MARKED_NAME = re.compile(r"[#%][^\s#%]")
+_QUOTED_WORD = re.compile(r'^"[^"\n]*" +[^\s,;|:#%]', re.MULTILINE)
+"""A line that begins with a name in quotes, which only blanks divide from the next cell."""
 _WEIGHT = re.compile(r"""["']weight["']: *(?:[\w.]+\()?([^,})]*)""")
 
 
@@ -73,22 +78,23 @@ def split_rows(content: bytes, *, is_table: bool) -> Rows:
         ConfigError: it is no text, or its quotes do not match; reading the rows may raise it too.
     """
     text = decode_text(content)
-    head = _head_at_blanks(text)
+    head = _head_at_blanks(text, is_table=is_table)
     is_indexed = _begins_with_header(head) and _INDEXED.match(text)
-    has_blanks = _are_links(head)
+    has_blanks = _are_links(head, has_quoted_word=bool(_QUOTED_WORD.search(text, 0, 4096)))
     if has_blanks and not (is_table or is_indexed):
-        return _split_words(text)
-    table = _MARKED_LINE.sub(lambda line: _unless_comment(line[0], is_table=is_table), text)
+        return _split_words(text, is_table=is_table)
+    table = _without_comments(text, _ANY_SEPARATOR if is_table else "")
     separator, rest = separator_of(table, _EXPECTED.names)
     if rest == table:  # it is not declared, and one within brackets divides nothing
         beginning = "\n".join(table.split("\n", HEAD_ROWS)[:HEAD_ROWS])
         separator = separator_of(_BRACKETS.sub("x", beginning), _EXPECTED.names)[0]
     elif separator == " ":
-        return _split_words(rest)
+        return _split_words(rest, is_table=is_table)
     is_usual = separator in SEPARATORS or (is_table and separator != " " and not has_blanks)
     if not is_usual or separator not in rest:
-        return _split_words(text)
-    rows = _split_at(separator, rest)
+        return _split_words(text, is_table=is_table)
+    table = _without_comments(text, separator if is_table else "")
+    rows = _split_at(separator, separator_of(table, _EXPECTED.names)[1])
     first_rows = list(islice(rows, HEAD_ROWS))
     if any(end_columns(row.cells) for row in first_rows):
         return _split_with_header(table)
@@ -119,31 +125,41 @@ def _begins_with_header(rows: Sequence[Sequence[str]]) -> bool:
 # --- divided by blanks ---------------------------------------------------------------------------
 
 
-def _are_links(head: Sequence[Sequence[str]]) -> bool:
+def _are_links(head: Sequence[Sequence[str]], *, has_quoted_word: bool) -> bool:
     """Whether rows that were split at blanks are links, and not "Site 1;Site 2" cut in three."""
+    is_plain = has_quoted_word or (bool(head) and end_columns(head[0][:2]) is not None)
     if _begins_with_header(head):
         head = head[1:]
     if not head or any(len(row) < 2 or weight_of(row[2:]) is None for row in head):
         return False
-    if any(re.search(r",(?! )", name) for row in head for name in row[:2]):
+    if any(re.search(r',(?! )|:"', name) for row in head for name in row[:2]):
         return False
-    return not any(
+    return is_plain or not any(
         all(a.count(mark) != b.count(mark) or a.endswith(mark) for a, b, *_ in head)
         for mark in ";|:"
     )
 
 
-def _split_at_blanks(text: str) -> Iterator[Row]:
+def _split_at_blanks(text: str, *, is_table: bool) -> Iterator[Row]:
+    """In a table, `#general` is a name if that makes its line a link or as wide as the last one."""
+    width = 0
     for number, line in enumerate(_LINE.finditer(text), 1):
-        if cells := _fields(line[0]):
+        cells = _fields(line[0], _FIELD)
+        if is_table and len(cells) < max(width, 2) and _MARKED_NAME.search(line[0]):
+            names = _fields(line[0], _TABLE_FIELD)
+            fits = len(names) > 1 and (len(names) == width or weight_of(names[2:]) is not None)
+            if fits and end_columns([names[0].lstrip("#%"), *names[1:]]) is None:
+                cells = names
+        if cells:
+            width = len(cells)
             yield Row(number, cells)
 
 
-def _fields(line: str) -> list[str]:
+def _fields(line: str, field: re.Pattern[str]) -> list[str]:
     """Split a line at its tabs, or else at its spaces, and drop its comment."""
     if "\t" in line.strip():
         line = " ".join(map(_as_one_field, line.split("\t")))
-    found = _FIELD.finditer(line)
+    found = field.finditer(line)
     return [plain(one[1] or one[2] or one[4] or "") for one in found if not one[3]]
 
 
@@ -152,12 +168,12 @@ def _as_one_field(cell: str) -> str:
     return f'"{cell}"' if cell and cell[0] not in '"{#%' else cell
 
 
-def _head_at_blanks(text: str) -> list[list[str]]:
-    return [row.cells for row in islice(_split_at_blanks(text), HEAD_ROWS)]
+def _head_at_blanks(text: str, *, is_table: bool) -> list[list[str]]:
+    return [row.cells for row in islice(_split_at_blanks(text, is_table=is_table), HEAD_ROWS)]
 
 
-def _split_words(text: str) -> Rows:
-    rows, head = _split_at_blanks(text), _head_at_blanks(text)
+def _split_words(text: str, *, is_table: bool) -> Rows:
+    rows, head = _split_at_blanks(text, is_table=is_table), _head_at_blanks(text, is_table=is_table)
     at = _header_place(head)
     if at is None:
         return Rows(None, rows, has_separator=False)
@@ -187,13 +203,20 @@ def _header_place(head: Sequence[Sequence[str]]) -> int | None:
 # --- divided by a separator ----------------------------------------------------------------------
 
 
-def _unless_comment(line: str, *, is_table: bool) -> str:
-    """Blank a line that begins with # or %, unless it is numpy's header or a table's link."""
-    cells = [cell.strip('"') for cell in _SEPARATOR.split(line.strip())]
+def _without_comments(text: str, separators: str) -> str:
+    """Blank the lines that begin with # or %, but for numpy's header and for links.
+
+    A link has one of the `separators` after a name such as `#general`.
+    """
+    return _MARKED_LINE.sub(lambda line: _unless_comment(line[0], separators), text)
+
+
+def _unless_comment(line: str, separators: str) -> str:
     if end_columns(re.split(r"[,;|\t:]", line.replace('"', "").lstrip(" #%"))) is not None:
-        return re.sub(r"^ *[#%] *(?=\w)", "", line)
-    is_link = len(cells) > 1 and cells[1] and re.match(r"[#%][^\s#%]", cells[0])
-    return line if is_table and is_link else ""
+        return re.sub(r"^ *[#%] *(?=\w)", "# ", line)  # which `name_key` leaves out
+    cells = line.replace('"', "").strip(f" {separators}")
+    is_link = _MARKED_NAME.match(cells) and any(one in cells for one in separators)
+    return line if is_link else ""
 
 
 def _split_with_header(table: str) -> Rows:
