@@ -33,7 +33,7 @@ from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.interfaces import loopback_host, present
-from p2pfl.lan.storage import state_files
+from p2pfl.lan.storage import provenance_text, state_files
 from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
@@ -400,32 +400,33 @@ async def _serve_finish(node: Node, request: Path) -> None:
 
 
 async def _retire(node: Node, word: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.build import retiring
+    from p2pfl.fleet import member_commands
 
-    return await retiring.retire(node, word, is_study=is_study)
+    return await member_commands.retire(node, word, is_study=is_study)
 
 
 async def _restore(node: Node, choice: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.build import restoring
+    from p2pfl.fleet import restore_command
 
-    return await restoring.restore(node, choice, is_study=is_study)
+    answer = await restore_command.restore(node, choice, is_study=is_study)
+    return answer | {"provenances": [provenance_text.encode(one) for one in answer["provenances"]]}
 
 
 async def _deny(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.build import retiring
+    from p2pfl.fleet import member_commands
 
     verb, _, word = question.partition(" ")
-    decide = retiring.deny if verb == "deny" else retiring.allow
+    decide = member_commands.deny if verb == "deny" else member_commands.allow
     return await decide(node, word, is_study=is_study)
 
 
 async def _costs(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.build import restoring, retiring
+    from p2pfl.fleet import member_commands, restore_command
 
     verb, _, word = question.partition(" ")
     if verb in ("deny", "retire"):
-        return {"costs": retiring.foresee(node, verb, word, is_study=is_study)}
-    return {"costs": restoring.foresee(node, is_study=is_study)}
+        return {"costs": member_commands.foresee(node, verb, word, is_study=is_study)}
+    return {"costs": restore_command.foresee(node, is_study=is_study)}
 
 
 _QUESTIONS = {

@@ -232,8 +232,8 @@ def describe_provenance(name: str, provenance: Provenance, *, has_score: bool = 
 def warn_if_untrained(state_dir: Path, found: CheckpointFile) -> None:
     """Warn on standard error, whatever the options, since such a model looks like any other."""
     from p2pfl.core.results.provenance import REPLACED
+    from p2pfl.fleet.restore_rules import is_untrained
     from p2pfl.lan.storage.kept_models import list_models
-    from p2pfl.results.rules.restoring import is_untrained
 
     if not is_untrained(found.saved.age):
         return

@@ -48,8 +48,8 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
     from p2pfl.cli.resolve import is_running, path_text
     from p2pfl.cli.restore_scores import doubts, score_entries, score_lines
     from p2pfl.core.results.listing import model_id
+    from p2pfl.fleet.restore_rules import INITIAL
     from p2pfl.lan.storage.kept_models import list_models
-    from p2pfl.results.rules.restoring import INITIAL
 
     model = INITIAL if model.lower() == INITIAL else model
     how = _at_running_node if is_running(state_dir) else _at_stopped_node

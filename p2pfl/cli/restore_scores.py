@@ -10,7 +10,7 @@ from typing import Any
 from p2pfl.core.results.listing import Listing
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.score import Score
-from p2pfl.results.rules.score_watch import figure_of, least_fall
+from p2pfl.models.score_watch import figure_of, least_fall
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-# --- paths of 0.2 to 0.11 -------------------------------------------------------------------------
+# --- paths of 0.2 to 0.16 -------------------------------------------------------------------------
 
 
 def _moved(old: str, new: str, modules: str) -> dict[str, str]:
@@ -50,10 +50,11 @@ MOVED: dict[str, str] = {
     **_moved("core", "core.codecs", "near"),
     **_moved("core", "core.parameters", "parts sparse settings sketch"),
     **_moved("core", "core.results", "provenance"),
-    **_moved("core", "results.rules", "contributors score_watch"),
+    **_moved("core", "absence", "contributors"),
+    **_moved("core", "models", "score_watch"),
     **_moved("core", "core.privacy", "budget"),
     **_moved("node", "node.training", "trainer privacy checkpointer"),
-    **_moved("node", "results", "keeper model_writer"),
+    **_moved("node", "models", "keeper"),
     **_moved("node", "node.exchange", "initiator responder moments catch_up download uploads"),
     **_moved("node", "node.exchange", "fault_models"),
     **_moved("node", "node.peers", "rpc peering one_way trust incompatible peer_settings"),
@@ -117,12 +118,29 @@ MOVED: dict[str, str] = {
     "p2pfl.core.sums": "p2pfl.products.sums.rules",
     "p2pfl.node.lockstep": "p2pfl.lockstep",
     "p2pfl.node.results": "p2pfl.results",
-    **_moved("core.results", "results.rules", "attendance candidates contributors ends"),
-    **_moved("core.results", "results.rules", "ledger pace plateau roster score_watch sealing"),
-    **_moved("core.results", "results.rules", "restoring statement trainers wording"),
-    **_moved("node.results", "results", "answers copies credit departure hosting run_status"),
+    **_moved("results", "absence", "absences handover shared_model teachers"),
+    **_moved("results.rules", "absence", "contributors members namesakes"),
+    **_moved("results", "models", "best_model credit keeper replacements"),
+    **_moved("results.rules", "models", "company score_watch trainers"),
+    **_moved("results", "fleet", "decisions denying live_restore member_names origins"),
+    **_moved("results", "fleet", "restoring retiring spreading"),
+    "p2pfl.results.rules.decisions": "p2pfl.fleet.decision_table",
+    "p2pfl.core.results.restoring": "p2pfl.fleet.restore_rules",
+    **_moved("results", "node", "model_writer result_store"),
+    "p2pfl.build.restoring": "p2pfl.fleet.restore_command",
+    "p2pfl.build.retiring": "p2pfl.fleet.member_commands",
+    **_moved("core.results", "results.rules", "attendance candidates ends"),
+    **_moved("core.results", "absence", "contributors"),
+    **_moved("core.results", "results.rules", "ledger pace plateau roster sealing"),
+    **_moved("core.results", "models", "score_watch"),
+    **_moved("core.results", "results.rules", "statement wording"),
+    **_moved("core.results", "models", "trainers"),
+    **_moved("node.results", "results", "answers copies departure hosting run_status"),
+    **_moved("node.results", "models", "credit"),
     **_moved("node.results", "results", "sealer"),
-    **_moved("node.training", "results", "keeper model_writer result_store shared_model"),
+    **_moved("node.training", "models", "keeper"),
+    **_moved("node.training", "node", "model_writer result_store"),
+    **_moved("node.training", "absence", "shared_model"),
     **_moved("core.lockstep", "lockstep.rules", "absences arithmetic coding ending notes rounds"),
     **_moved("core.lockstep", "core.replication", "blobs"),
     **_moved("node.lockstep", "lockstep", "links member wording"),
@@ -375,11 +393,11 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
     },
     "node.exchange.responder:Responder": _SERVICE,
     "node.node:Node": {"rounds": "compat.adapters:round_links"},
-    "results.absences:Absences": {
+    "absence.absences:Absences": {
         "capabilities": "_node.keeper.decisions.capabilities",
         "retiring": "_node.keeper.decisions.retiring",
     },
-    "results.keeper:Keeper": {
+    "models.keeper:Keeper": {
         "default": "compat.adapters:default_name",
         "result": "compat.adapters:kept_result",
         "final_weights": "compat.adapters:final_weights",
@@ -387,11 +405,11 @@ MEMBERS: Mapping[str, Mapping[str, str]] = {
         "keep_sealed": "results.keep_sealed",
         "run_number": "shared.record.run",
     },
-    "results.retiring:Retiring": {
+    "fleet.retiring:Retiring": {
         "extensions_for": "spreading.extensions_for",
         "reach": "spreading.reach",
     },
-    "results.shared_model:SharedModel": {
+    "absence.shared_model:SharedModel": {
         "kept_classes": "teachers.kept_classes",
         "on_handover": "teachers.on_handover",
         "stand_in": "teachers.stand_in",

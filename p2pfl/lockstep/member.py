@@ -38,11 +38,11 @@ from p2pfl.lockstep.rules.notes import SETTINGS_BYTES_MAX, Note, Position, Term,
 from p2pfl.lockstep.rules.rounds import Add, Rounds, Take
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.result_store import ResultStore
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Examination, Learner, State
 from p2pfl.results.answers import Answers
-from p2pfl.results.result_store import ResultStore
 from p2pfl.results.run_status import describe_result
 from p2pfl.support.text import printable
 

@@ -1,7 +1,6 @@
 """Loads what stands on a node, when the node first asks for it by name.
 
-No other file of the node may import `results`, `updates` or `lockstep`, so plain gossip runs
-without them.
+No other file of the node may import the folders above it, so plain gossip runs without them.
 """
 
 from __future__ import annotations
@@ -18,11 +17,12 @@ from p2pfl.core.wire.messages import Body, Busy
 from p2pfl.node.exchange.responder import Handlers
 
 if TYPE_CHECKING:
+    from p2pfl.fleet.decisions import Decisions
+    from p2pfl.fleet.restoring import Restoring
     from p2pfl.lockstep.member import Member
     from p2pfl.lockstep.mode import LockstepMode
     from p2pfl.lockstep.relay import Relay
-    from p2pfl.results.keeper import Keeper
-    from p2pfl.results.restoring import Restoring
+    from p2pfl.models.keeper import Keeper
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
     from p2pfl.updates.mode import EpochsMode
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from p2pfl.updates.task import TaskTrainer
 
 __all__ = [
+    "Decisions",
     "EpochsMode",
     "Host",
     "Keeper",
@@ -47,15 +48,16 @@ __all__ = [
 ]
 
 _MODULES = {
+    "Decisions": "p2pfl.fleet.decisions",
     "EpochsMode": "p2pfl.updates.mode",
     "Host": "p2pfl.updates.replication.host",
-    "Keeper": "p2pfl.results.keeper",
+    "Keeper": "p2pfl.models.keeper",
     "Lock": "p2pfl.updates.replication.inbox",
     "LockstepMode": "p2pfl.lockstep.mode",
     "Member": "p2pfl.lockstep.member",
     "PlannedRun": "p2pfl.updates.run",
     "Relay": "p2pfl.lockstep.relay",
-    "Restoring": "p2pfl.results.restoring",
+    "Restoring": "p2pfl.fleet.restoring",
     "SealedRun": "p2pfl.results.sealed_run",
     "Sealer": "p2pfl.results.sealer",
     "TaskTrainer": "p2pfl.updates.task",

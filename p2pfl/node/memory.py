@@ -102,7 +102,7 @@ def needed_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> 
 
 
 def teacher_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> int:
-    """Estimate the most that keeping absent members' classes adds (`results/absences.py`).
+    """Estimate the most that keeping absent members' classes adds (`absence/absences.py`).
 
     That is two teachers and two later means, unless they live in files, and torch's own copy.
     """

@@ -10,12 +10,12 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import CopyModel
+from p2pfl.models.credit import Credit
+from p2pfl.models.keeper import Keeper
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.work import Serial, Spawn
 from p2pfl.ports import Checkpoint
 from p2pfl.results.copies import Copies
-from p2pfl.results.credit import Credit
-from p2pfl.results.keeper import Keeper
 from p2pfl.results.run_status import describe_run
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.text import printable

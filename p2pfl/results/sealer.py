@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from p2pfl.absence.members import MemberRecord
 from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.shares import Rule
@@ -24,19 +25,18 @@ from p2pfl.core.results.provenance import SHARED, decode_seal
 from p2pfl.core.results.seal import RETIRED, SITES_MAX, Candidate, Fact, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
+from p2pfl.models.credit import Credit
 from p2pfl.node.result import Result
+from p2pfl.node.result_store import ResultStore
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial, frozen_copy
 from p2pfl.ports import Clock, Evaluation, Learner, Signer, Traffic
 from p2pfl.results.answers import Answers
 from p2pfl.results.copies import Copies
-from p2pfl.results.credit import Credit
 from p2pfl.results.departure import Departure
-from p2pfl.results.result_store import ResultStore
 from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import Ledger
-from p2pfl.results.rules.members import MemberRecord
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import Planned, Sealing, Situation, Terms

@@ -26,6 +26,7 @@ from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import RunError
+from p2pfl.models.keeper import Keeper
 from p2pfl.node.components import Components
 from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
 from p2pfl.node.gossip_bridge import GossipBridge
@@ -33,7 +34,6 @@ from p2pfl.node.mode import Routine
 from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Post, Serial, Spawn
 from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.results.keeper import Keeper
 from p2pfl.results.rules import wording
 from p2pfl.results.rules.phases import Phase as SealPhase
 from p2pfl.results.rules.sealing import Planned

@@ -2,9 +2,9 @@
 
 import pytest
 
+from p2pfl.absence.absences import Absences
 from p2pfl.build.options import task_config
 from p2pfl.errors import ConfigError
-from p2pfl.results.absences import Absences
 from tests.build import test_service
 from tests.build.test_arriving_data import until
 from tests.build.test_service import points

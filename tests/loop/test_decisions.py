@@ -5,9 +5,9 @@ import re
 import numpy as np
 import pytest
 
-from p2pfl.build.restoring import restore
-from p2pfl.build.retiring import deny
 from p2pfl.errors import ConfigError
+from p2pfl.fleet.member_commands import deny
+from p2pfl.fleet.restore_command import restore
 from p2pfl.lan.storage.kept_models import list_models
 from p2pfl.lan.storage.restore import restore as restore_stopped
 from p2pfl.sim.threads import wait

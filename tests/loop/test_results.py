@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl.absence import shared_model
 from p2pfl.build import config_from_options
 from p2pfl.lan.storage.kept_models import choose_model, list_models
-from p2pfl.results import shared_model
 from p2pfl.sim.threads import sleep
 from tests.loop import lockstep
 from tests.loop.programs import meet, polling, virtually

@@ -10,7 +10,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.lan import device
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.node.memory import needed_bytes
-from tests.results.test_absences import MODEL, X, Y, learner_of
+from tests.absence.test_absences import MODEL, X, Y, learner_of
 
 
 def test_a_stream_slowly_forgets_a_class_that_has_ceased_to_arrive(monkeypatch):

@@ -9,9 +9,9 @@ from p2pfl.config import NodeConfig
 from p2pfl.dashboard.view import node_rows
 from p2pfl.node.status import describe
 from p2pfl.sim.world import World
+from tests.absence.test_absences import MODEL, X, Y, learner_of
 from tests.node.sites import false_alarms, start_host, start_sites
 from tests.node.swarm import virtual
-from tests.results.test_absences import MODEL, X, Y, learner_of
 
 TODAY = 1.8e9
 

@@ -6,12 +6,12 @@ import re
 import pytest
 
 import p2pfl
-from p2pfl.build.retiring import deny, retire
 from p2pfl.cli.inspect import format_status
 from p2pfl.core.events import FALL
 from p2pfl.dashboard.view import view
+from p2pfl.fleet.member_commands import deny, retire
 from p2pfl.node.status import describe, gossiped_fields
-from tests.results.test_absences import play
+from tests.absence.test_absences import play
 
 pytestmark = pytest.mark.slow
 

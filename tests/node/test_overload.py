@@ -9,10 +9,10 @@ from p2pfl.core.events import OVERLOADED
 from p2pfl.dashboard.view import node_rows
 from p2pfl.node.overload import WARNING
 from p2pfl.node.status import describe, gossiped_fields
+from tests.absence.test_absences import play
 from tests.node.sites import GOAL, Private
 from tests.node.stalls import stall, stalling
 from tests.node.swarm import Quadratic, virtual
-from tests.results.test_absences import play
 
 
 def remarks(node):

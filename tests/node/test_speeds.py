@@ -13,9 +13,9 @@ from p2pfl.dashboard.view import view
 from p2pfl.node.config_checks import idle_in_run_by_epochs, overruled, unused_by
 from p2pfl.node.status import describe
 from p2pfl.sim.world import World
+from tests.absence.test_absences import MODEL, X, Y, learner_of
 from tests.node.sites import start_host, start_site
 from tests.node.swarm import Quadratic, virtual
-from tests.results.test_absences import MODEL, X, Y, learner_of
 
 CORNERS = np.eye(3, dtype=np.float32)
 ROW = np.arange(Y.size)

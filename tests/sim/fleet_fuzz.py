@@ -29,7 +29,7 @@ from p2pfl.sim.world import EPOCH_S, World
 from tests.sim.fleet_checks import LOOK_EVERY_S, Checks, Memory, Ruling
 from tests.sim.fleet_kinds import LOOPS, PRIVACY, RELAY, TABLE, LoopProgram, kinds_of, program_of
 from tests.sim.fleet_models import CYCLE_S, CYCLE_STEPS, DEVICES_MAX, Tracer, UpdateLog, updates_in
-from tests.sim.last_release import module
+from tests.sim.last_release import commands, module
 from tests.sim.mishaps import Result, pick
 from tests.sim.state_dirs import as_state_dir
 
@@ -320,7 +320,7 @@ class Fleet:
     async def _command(self, host, name, verb, word):
         """Ask the node, and the one that a new spec puts in its place before it has answered."""
         with outside():
-            command = getattr(module(self.kinds.package(host), f"build.{name}"), verb)
+            command = getattr(commands(self.kinds.package(host), name), verb)
         if TABLE not in self.kinds.of:
             return await command(host.node, word, is_study=False)
         while True:

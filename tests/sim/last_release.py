@@ -48,6 +48,12 @@ def module(package, name):
     return importlib.import_module(f"{package}.{name}")
 
 
+def commands(package, name):
+    """Return the module of the commands of "retiring" or "restoring"."""
+    of_today = {"retiring": "fleet.member_commands", "restoring": "fleet.restore_command"}
+    return module(package, of_today[name] if package == TODAY else f"build.{name}")
+
+
 class _Importer:
     @classmethod
     def find_spec(cls, name, path=None, target=None):

@@ -4,14 +4,14 @@ import logging
 
 import pytest
 
+from p2pfl.absence import namesakes
 from p2pfl.core.results import provenance
 from p2pfl.core.results.origin import Relation
+from p2pfl.fleet import origins
+from p2pfl.fleet.spreading import Spreading
+from p2pfl.models.replacements import Replacements
 from p2pfl.node import start
 from p2pfl.products.tables.spec.agreement import Offer
-from p2pfl.results import origins
-from p2pfl.results.replacements import Replacements
-from p2pfl.results.rules import namesakes
-from p2pfl.results.spreading import Spreading
 from tests.sim import fleet_fuzz, last_release
 from tests.sim.fleet_kinds import Kinds
 from tests.sim.fuzz import report

@@ -4,8 +4,8 @@ import pytest
 
 from p2pfl.core.results import provenance
 from p2pfl.core.results.seal import Seal
-from p2pfl.results.credit import Credit
-from p2pfl.results.result_store import ResultStore
+from p2pfl.models.credit import Credit
+from p2pfl.node.result_store import ResultStore
 from p2pfl.results.rules.attendance import RunAttendance
 from p2pfl.results.rules.known_seals import KnownSeals
 from p2pfl.results.sealer import Sealer

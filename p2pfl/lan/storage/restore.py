@@ -14,6 +14,11 @@ from pathlib import Path
 
 from p2pfl.core.results.provenance import MEAN, REPLACED, Provenance
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.fleet.restore_rules import (
+    INITIAL,
+    private_choice,
+    restored_provenance,
+)
 from p2pfl.lan.storage.checkpoint_file import (
     NEWEST,
     PREVIOUS,
@@ -28,11 +33,6 @@ from p2pfl.lan.storage.kept_models import (
     list_models,
 )
 from p2pfl.node.start import in_place_of
-from p2pfl.results.rules.restoring import (
-    INITIAL,
-    private_choice,
-    restored_provenance,
-)
 from p2pfl.support.atomic_write import atomic_write
 
 _CONVERTIBLE = ("table-spec", "scaling")

@@ -18,12 +18,12 @@ from p2pfl.core.parameters import Vector
 from p2pfl.dashboard.attendance import Attendance
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.runtime import Runtime
+from p2pfl.models.keeper import Keeper
 from p2pfl.node import Node, member_status
 from p2pfl.node.status import describe
 from p2pfl.node.training.privacy import Spending
 from p2pfl.node.training.stop import stop_reason
 from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.results.keeper import Keeper
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 

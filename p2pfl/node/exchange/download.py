@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 FIRST_VALUES = 1 << 16
 """The first part; a model of this size is pulled whole."""
 TEACHER_EXTENSION = "teacher"
-"""With this, a `Pull` asks for an earlier model; see `results/handover.py`."""
+"""With this, a `Pull` asks for an earlier model; see `absence/handover.py`."""
 _PART_S, _TIMEOUT_S, _RETRY_S, _FAILURES_MAX = 1.0, 10.0, 0.5, 6
 _SMALL_TRIES = 2
 """An exchange brings a small model too, and a node that is behind starts none meanwhile."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
+from p2pfl.absence.contributors import is_quorum
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Site, Unsigned, Why
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.results.rules.contributors import is_quorum
 from p2pfl.results.rules.statement import Statement
 
 
@@ -95,7 +95,7 @@ def roll_call(
     absent = {node: name for node, name in expected.items() if node not in present}
     if not absent:
         return Roster(tuple(sites), paused, unable, {})
-    from p2pfl.results.rules.namesakes import replaced_members
+    from p2pfl.absence.namesakes import replaced_members
 
     replaced = replaced_members(
         absent,

@@ -15,10 +15,10 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from p2pfl.core.wire.capabilities import Capability
+from p2pfl.models.trainers import key_of
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
 from p2pfl.results.rules.statement import STATEMENT
-from p2pfl.results.rules.trainers import key_of
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
 from p2pfl.updates.members.apart import ALL_DONE, Apart

@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 from p2pfl.learning.pytorch.distillation import with_odds
 from p2pfl.learning.pytorch.loss import Result
 from p2pfl.ports import Teacher
-from tests.results.test_absences import X, Y, learner_of
+from tests.absence.test_absences import X, Y, learner_of
 
 
 def test_a_class_that_the_model_masks_leaves_the_loss_finite():

@@ -18,7 +18,7 @@ from blake3 import blake3
 
 from p2pfl.core.results.seal import IsSigned
 from p2pfl.errors import WireError
-from p2pfl.results.rules.trainers import key_of
+from p2pfl.models.trainers import key_of
 from p2pfl.updates.rules.model.notes import Call, Note, Part
 from p2pfl.updates.rules.model.records import pack, unpacker
 from p2pfl.updates.rules.model.update import Update, unpack_update

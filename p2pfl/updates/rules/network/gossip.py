@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import WireError
-from p2pfl.results.rules.trainers import key_of
+from p2pfl.models.trainers import key_of
 from p2pfl.updates.rules.model.common import fits
 from p2pfl.updates.rules.model.log import UpdateLog
 from p2pfl.updates.rules.model.records import LIST_MAX

@@ -15,7 +15,7 @@ from p2pfl.core.plan import BATCHES_MAX
 from p2pfl.core.wire.fields import ADDED, count_to, packed, parsed, raw
 from p2pfl.core.wire.messages import Count
 from p2pfl.errors import WireError
-from p2pfl.results.rules.trainers import key_of
+from p2pfl.models.trainers import key_of
 from p2pfl.updates.rules.model.records import pack, unpacker
 from p2pfl.updates.rules.model.snapshot import History
 from p2pfl.updates.rules.model.update import Entry

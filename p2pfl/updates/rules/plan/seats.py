@@ -12,7 +12,7 @@ from typing import Annotated, NamedTuple
 from p2pfl.core.results.seal import Name
 from p2pfl.core.wire.fields import ADDED, count_to, many, matches, parsed
 from p2pfl.core.wire.messages import Count, NodeId, Real
-from p2pfl.results.rules.trainers import key_of
+from p2pfl.models.trainers import key_of
 from p2pfl.updates.rules.model.records import Proof, pack
 from p2pfl.updates.rules.model.snapshot import digest_of
 

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from p2pfl.build.restoring import restore
-from p2pfl.build.retiring import allow, deny
 from p2pfl.core.results.provenance import HISTORY
+from p2pfl.fleet.member_commands import allow, deny
+from p2pfl.fleet.restore_command import restore
 from p2pfl.products.tables.spec.agreement import UNKNOWN_SITE, Offer, decide
 from p2pfl.products.tables.spec.denials import denied_sites
 from p2pfl.products.tables.spec.fitting import fit_spec

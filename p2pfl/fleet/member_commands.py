@@ -1,0 +1,162 @@
+"""Answers `p2pfl retire`, `deny` and `allow` at a running node."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.errors import ConfigError
+from p2pfl.fleet import costs
+from p2pfl.fleet.authority import Refusals, check_right, refusal, save_decision
+from p2pfl.fleet.member_names import MemberNames
+from p2pfl.fleet.reach import wait_for_peers
+from p2pfl.support.text import one_line
+
+if TYPE_CHECKING:
+    from p2pfl.absence.absences import Absences
+    from p2pfl.models.keeper import Keeper
+    from p2pfl.node.node import Node
+
+
+async def retire(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
+    """Retire the member with this name or id, save that, and describe what follows.
+
+    Raises:
+        ConfigError: there is no such member, or it may not be retired.
+    """
+    keeper, absences = _in_gossip(node, "retire", is_study=is_study)
+    names = MemberNames(node, keeper.shared)
+    member = names.find(word)
+    check_right(node, "retire", member)
+    await keeper.decisions.retiring.retire(member, names.of(member))
+    await save_decision(node)
+    reach = keeper.decisions.retiring.spreading.reach()
+    return _without(node, absences, member, names.of(member)) | reach
+
+
+async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
+    """Shut the member with this name or id out of the swarm, save that, and describe what follows.
+
+    Raises:
+        ConfigError: there is no such member, or it may not be denied.
+    """
+    keeper, absences = _in_gossip(node, "deny", is_study=is_study)
+    names = MemberNames(node, keeper.shared)
+    member = names.find(word)
+    _check_other(node, "deny", member)
+    check_right(node, "deny", member)
+    peers = node.peers
+    # the denial would lie here unheard, and strike when this node is let in again
+    if refusing := sorted(filter(peers.is_member, node.trust.denied_by)):
+        name = one_line(peers.peer(refusing[0]).name)
+        raise ConfigError(f"{name} refuses this node, so it may deny nobody; run the command there")
+    behind = [one for one, path in peers.reachability.indirect.items() if path.via == member]
+    cut_off = sorted(peers.peer(one).name for one in behind)
+    denying = keeper.decisions.denying
+    denying.decide(member, names.of(member), is_lifted=False)
+    await save_decision(node)
+    await wait_for_peers(denying.spreading.reach)
+    if member not in keeper.denials():
+        raise ConfigError(_overruled(keeper, member, "allowed"))
+    reach = {"cut_off": cut_off, **denying.spreading.reach()}
+    return _without(node, absences, member, names.of(member)) | reach
+
+
+async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
+    """Let the member with this name or id in again, save that, and describe what follows.
+
+    Where no decision travels, it only lifts a denial that this node has from earlier gossip.
+
+    Raises:
+        ConfigError: there is no such member, or it may not be allowed.
+    """
+    keeper, spreads = node.keeper, True
+    try:
+        keeper, _ = _in_gossip(node, "allow", is_study=is_study)
+    except ConfigError:
+        if keeper is None or not keeper.denials():
+            raise
+        spreads = False
+    names = MemberNames(node, keeper.shared)
+    member = names.find(word, likely=keeper.denials())
+    _check_other(node, "allow", member)
+    if spreads:
+        check_right(node, "allow", member)
+    was_denied = member in keeper.denials()
+    denying = keeper.decisions.denying
+    denying.decide(member, names.of(member), is_lifted=True)
+    await save_decision(node)
+    if spreads:
+        await wait_for_peers(denying.spreading.reach)
+    if member in keeper.denials():
+        raise ConfigError(_overruled(keeper, member, "denied"))
+    if node.trust.is_banned(member):
+        raise ConfigError(
+            f"the swarm does not deny {one_line(names.of(member))} now, but this node still "
+            "refuses it; restart it without that --deny or --deny-list entry. A revoked or banned "
+            "device needs a new id"
+        )
+    return {
+        "node": member,
+        "name": names.of(member),
+        "was_denied": was_denied,
+        "spreads": spreads,
+        **denying.spreading.reach(),
+    }
+
+
+def foresee(node: Node, verb: str, word: str, *, is_study: bool) -> list[str]:
+    """Say what it would cost to `deny` or `retire` a member, or raise `ConfigError` as they do."""
+    keeper, _ = _in_gossip(node, verb, is_study=is_study)
+    names = MemberNames(node, keeper.shared)
+    member = names.find(word)
+    _check_other(node, verb, member)
+    check_right(node, verb, member)
+    return costs.of_losing(node, member, names.of(member))
+
+
+def _without(node: Node, absences: Absences, member: str, name: str) -> dict[str, Any]:
+    """Describe a member, and what the swarm loses with it."""
+    return {
+        "node": member,
+        "name": name,
+        "fading_classes": absences.only_of(member),
+        "run_members": node.sealer.sealing.members if node.sealer else 0,
+    }
+
+
+def _in_gossip(node: Node, verb: str, *, is_study: bool) -> tuple[Keeper, Absences]:
+    """Return the parts that a decision needs, or raise `ConfigError` if the mode has none."""
+    if text := refusal(node, _refusals(verb, has_data=node.learner.has_data), is_study=is_study):
+        raise ConfigError(text)
+    assert node.keeper is not None
+    absences = node.keeper.absences_in_gossip()
+    assert absences is not None
+    return node.keeper, absences
+
+
+def _refusals(verb: str, *, has_data: bool) -> Refusals:
+    with_flag = "without --deny" if verb == "allow" else "with --deny and that member's id"
+    fix = f"restart each node {with_flag}"
+    wait = "it has its own wait for an absent one, which wait_minutes sets"
+    texts = Refusals(
+        study=f"all sites of a study have approved who takes part, so none can {verb} another; end "
+        "the run with `p2pfl finish`, and write a new study",
+        robust=f"in robust mode no node takes another's word about a member; {fix}",
+        own_run=f"only gossip can {verb} a member, and not a run by epochs or a lockstep; "
+        + (wait if verb == "retire" else fix),
+        peers_run="members of this swarm run by epochs, in lockstep or in robust mode, where none "
+        f"can {verb} another; " + ("see their status" if verb == "retire" else fix),
+    )
+    # a node that gossips with its own data waits for the absent, whatever other members do
+    return texts._replace(peers_run="") if verb == "retire" and has_data else texts
+
+
+def _check_other(node: Node, verb: str, member: str) -> None:
+    if member == node.id:
+        raise ConfigError(f"a node cannot {verb} itself; run the command at another member")
+
+
+def _overruled(keeper: Keeper, member: str, how: str) -> str:
+    later = keeper.shared.record.denials.get(member)
+    where = f" at {one_line(later.by)}" if later else ""
+    return f"this member was {how}{where}, later or by a clock that is ahead; repeat the command"

@@ -1,0 +1,183 @@
+"""Follows what replaces the model of a running node: a peer's, or a restore (`live_restore.py`).
+
+`origins.py` decides whose model wins, and `models/replacements.py` keeps the one that loses. A
+catch-up after an absence gives up nothing, since the peer's model continues the node's; that one is
+kept only if it has trained alone for long, or has so few steps that the node counts as a newcomer.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
+from p2pfl.core.exchange.replacement import KEPT, Cause
+from p2pfl.core.generations import age_of, generation_of, is_behind, steps_of
+from p2pfl.core.parameters import Vector
+from p2pfl.core.results.origin import Origin
+from p2pfl.core.results.provenance import (
+    LATEST,
+    MEAN,
+    REPLACED,
+    SETTLING_STEPS,
+    SHARED,
+    Provenance,
+)
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.fleet.origins import Origins
+from p2pfl.models.keeper import Keeper
+from p2pfl.node.work import Spawn
+from p2pfl.ports import Checkpoint, Executor, ModelStore
+
+if TYPE_CHECKING:
+    from p2pfl.models.replacements import Replacements
+    from p2pfl.node.components import Components
+
+_UNMIXED_CYCLES = 2
+"""A node in company mixes about once in each cycle."""
+
+
+class Restoring:
+    """Sees every replacement of the model of a node in gossip.
+
+    Args:
+        saved: the checkpoint that the node starts from.
+        executor: reads and writes models.
+        serial: runs the learner between its steps.
+
+    Attributes:
+        capabilities: the bits that the node announces for it.
+    """
+
+    def __init__(
+        self,
+        node: Components,
+        *,
+        keeper: Keeper,
+        store: ModelStore,
+        saved: Checkpoint,
+        executor: Executor,
+        serial: Executor,
+        spawn: Spawn,
+    ) -> None:
+        self._node = node
+        self._state = node.state
+        self.keeper = keeper
+        self.store = store
+        self.executor = executor
+        self.serial = serial
+        self._spawn = spawn
+        self._has_resumed = saved.age > 0
+        self._caught_up_to = 0
+        kept = (one.provenance for one in store.listing().models if one.reason == REPLACED)
+        self._replaced_before = next(kept, None)
+        self._has_replaced = self._replaced_before is not None
+        self.origins = Origins(
+            node,
+            saved.provenance,
+            is_gossiping=lambda: not keeper.shared.has_common_end,
+            is_trained=self._is_trained,
+            raise_generation=self._raise_generation,
+            on_anew=keeper.best.begin_anew,
+        )
+        self.capabilities: int = Capability.ORIGINS.value if node.config.shares_decisions else 0
+
+    @property
+    def origin(self) -> Origin:
+        """That of the node's model."""
+        return self.origins.own
+
+    @cached_property
+    def replacements(self) -> Replacements:
+        """What keeps replaced models; it is loaded with the first."""
+        from p2pfl.models.replacements import Replacements
+
+        self._has_replaced = True
+        return Replacements(self._node, self.store, self.executor, self._replaced_before)
+
+    def replaced(self) -> dict[str, Any] | None:
+        """Describe the last replaced model, with the command that brings it back."""
+        return self.replacements.describe() if self._has_replaced else None
+
+    async def flush(self) -> None:
+        """Write the replaced models; a checkpoint must wait for that."""
+        if self._has_replaced:
+            await self.replacements.flush()
+
+    def provenance(self, of_model: Provenance) -> Provenance:
+        """Add to a checkpoint's description what a later restore must know."""
+        if not self.capabilities:  # this node has not followed it, so it would be out of date
+            return of_model
+        return self.origins.old_peers.saved_in(replace(of_model, origin=self.origin))
+
+    def before_replacement(self, age: int, cause: Cause) -> None:
+        """Look at the model a last time, before weights of this age replace it."""
+        if self.keeper.shared.has_common_end:  # a run by epochs keeps its own models
+            return
+        if cause.is_peers_model and self._loses_training(age, cause):
+            # nothing is copied, since the node goes on with other arrays
+            model = self.keeper.results.model(*self.present())
+            whose = "a restored model" if cause is Cause.PEERS_RESTORE else "a peer's model"
+            self.replacements.add(model, f"{whose} of age {steps_of(age):,}")
+            self._spawn(self.flush(), name="replaced model")
+        if not KEPT[cause].scores:
+            self.keeper.forget_scores()
+            self._node.rest.wake(self._node.clock())
+        if cause is Cause.PEERS_RESTORE:
+            # or a power cut would bring the discarded model back; the task runs after the change
+            self._spawn(self._node.checkpointer.save_soon(), name="checkpoint")
+        if cause.is_peers_model:
+            self.origins.on_replaced(age)
+        self._caught_up_to = steps_of(age) if KEPT[cause].mean else 0
+
+    def _loses_training(self, age: int, cause: Cause) -> bool:
+        """Whether the model has training that a peer's model of this age may lack."""
+        state = self._state
+        if self._unmixed_steps() >= SETTLING_STEPS:
+            return True
+        has_swarms_training = state.mixes > 0 or state.lineage > 0
+        if cause is Cause.PEERS_RESTORE and has_swarms_training:
+            return True
+        return is_behind(state.age, age, state.staleness.catch_up_ratio) and self._is_trained()
+
+    def _is_trained(self) -> bool:
+        """Whether the model is more than the steps that a newcomer takes while it finds a peer."""
+        node, age = self._node, self._state.age
+        # less than a checkpoint's interval is what any crash may cost
+        has_run = node.clock() - node.started_at >= node.config.checkpoint_every_s
+        return (self._has_resumed or has_run) and age >= DOWNLOAD_FROM_AGE
+
+    def _unmixed_steps(self) -> int:
+        """Return the steps that the model has taken without the swarm; 0 if it never has mixed."""
+        state = self._state
+        if state.mean.weights is None:
+            return 0
+        return steps_of(state.age) - max(steps_of(state.mean.age), self._caught_up_to)
+
+    def present(self) -> tuple[Vector, Provenance]:
+        """Return the weights that have all of the node's training, which may still change."""
+        keeper, state = self.keeper, self._state
+        present = keeper.latest().with_node_state(baseline=keeper.best.baseline())
+        # the estimate of the mean stands still while a node is alone
+        if present.has_mean and self._unmixed_steps() > _UNMIXED_CYCLES * state.cycle_steps:
+            return state.x, present.of_model(LATEST)
+        return keeper.present(), present.of_model(MEAN).with_last_score()
+
+    def _raise_generation(self, generation: int) -> None:
+        """Go on with the same model under a higher generation."""
+        state, shared = self._state, self.keeper.shared
+        before = generation_of(state.age)
+        state.raise_generation(generation)
+        # or it would count as replaced, and a node that misses a member would stop serving it
+        if (model := shared.model) is not None and generation_of(model.age) == before:
+            age = age_of(generation, steps_of(model.age))
+            provenance = replace(model.provenance, at=model.provenance.at + 1e-3, age=age)
+            self.share(replace(model, age=age, provenance=provenance))
+
+    def share(self, model: Checkpoint) -> None:
+        """Make this the model that is served while members are away."""
+        self.keeper.shared.model = model
+        if self.store.is_enabled:
+            writing = self.keeper.results.keep(model.weights, model.provenance, SHARED)
+            self._spawn(writing, name="shared model")

@@ -1,0 +1,155 @@
+"""Stores the models that a run has agreed on, whether by gossip or in lockstep."""
+
+from __future__ import annotations
+
+import errno
+import logging
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from p2pfl.core.parameters import Vector
+from p2pfl.core.results.provenance import SEALED, Provenance, Sealed
+from p2pfl.core.results.score import Score
+from p2pfl.core.results.seal import Seal
+from p2pfl.errors import ConfigError, StateError
+from p2pfl.node.model_writer import ModelWriter
+from p2pfl.node.work import copying
+from p2pfl.ports import Checkpoint, Evaluation, ModelStore, Scratch
+
+if TYPE_CHECKING:
+    from p2pfl.node.components import Components
+
+log = logging.getLogger(__name__)
+
+
+class ResultStore:
+    """Writes sealed models, and remembers the last one.
+
+    Attributes:
+        sealed: the model of the highest seal that this node has stored. It may have another
+            layout than the node, since a table's layout changes with its spec.
+        score_history: returns the `Provenance.score_history` of the node's present run.
+        test_set: the `Score.test_set` of the node's present test data.
+    """
+
+    def __init__(self, node: Components, store: ModelStore, writer: ModelWriter) -> None:
+        self._config = node.config
+        self._store = store
+        self._writer = writer
+        self._state = node.state
+        self._learner = node.learner
+        self.score_history: Callable[[], str] = lambda: ""
+        self.test_set = 0.0
+        self.sealed: Checkpoint | None = None
+        try:
+            self.sealed = store.load(SEALED) if store.is_enabled else None
+        except StateError as error:
+            log.warning("the node starts without its last sealed model: %s", error)
+        except ConfigError:
+            pass  # it has none yet
+        if self.sealed is not None:
+            self.sealed = in_scratch(self.sealed, node.scratch)
+
+    def now(self) -> float:
+        """Return the Unix seconds by which stored models are ordered."""
+        return self._store.now()
+
+    def today(self) -> float:
+        """Return the Unix seconds by which models and seals are dated."""
+        return getattr(self._store, "today", self._store.now)()  # a `ModelStore` needs only `now`
+
+    @property
+    def disk_fault(self) -> str:
+        """Why the latest sealed model is not stored, and the fix; empty if it is.
+
+        Members read this in the status, so it names no path.
+        """
+        error = self._writer.errors.get(SEALED)
+        if error is None:
+            return ""
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return "this site's disk is full; make room for its state directory"
+        why = f" ({error.strerror})" if error.strerror else ""
+        return f"this site's disk is not writable{why}; check its state directory"
+
+    async def keep_sealed(self, weights: Vector, seal: Seal, found: Evaluation | None) -> bool:
+        """Write a seal's model, with this node's evaluation of it; return False if that failed."""
+        score = None if found is None else self.score_of(found)
+        before = self.sealed.provenance if self.sealed else None
+        if score is None and before and before.sealed and before.sealed.model_id == seal.model_id:
+            score = before.score
+        model = self.model(weights, self._provenance(seal, score))
+        is_written = await self._writer.write(model, SEALED)
+        if is_written:
+            self.sealed = model
+        return is_written
+
+    async def reseal(self, seal: Seal) -> bool:
+        """Store a later seal of the stored model, which may be of an earlier spec than the node."""
+        assert self.sealed is not None
+        model = replace(
+            self.sealed, provenance=self._provenance(seal, self.sealed.provenance.score)
+        )
+        is_written = await self._writer.write(model, SEALED, self._store.keep_again)
+        if is_written:
+            self.sealed = model
+        return is_written
+
+    def _provenance(self, seal: Seal, score: Score | None) -> Provenance:
+        candidate, trainers = seal.candidate, seal.trainers
+        before = self.sealed.provenance if self.sealed else None
+        stored = before.score_history if before and before.run == candidate.run else ""
+        return Provenance(
+            self.now(),
+            candidate.age,
+            trainers,
+            0,
+            score,
+            Sealed.of(seal),
+            candidate.run,
+            trainers,
+            clock_at=self.today(),
+            score_history=self.score_history() or stored,
+        )
+
+    async def keep(self, weights: Vector, provenance: Provenance, reason: str) -> None:
+        """Write a model that has no seal; a failure is recorded in the journal."""
+        await self._writer.write(self.model(weights, provenance), reason)
+
+    def model(self, weights: Vector, provenance: Provenance) -> Checkpoint:
+        """Join weights with the learner's own state, without which they could not predict."""
+        own = self._learner.state_without_moments()
+        steps = self._state.own_steps
+        return Checkpoint(
+            weights, None, None, provenance.age, steps, 0, learner=own, provenance=provenance
+        )
+
+    def score_of(self, found: Evaluation) -> Score | None:
+        """Return the score that is stored with a model; None if no figure is finite."""
+        accuracy = _finite(found.accuracy)
+        loss = _finite(found.loss)
+        if accuracy is None and loss is None:
+            return None
+        return Score(
+            accuracy,
+            loss,
+            int(found.samples),
+            has_all_classes=found.has_all_classes,
+            is_private=self._config.hides_test_results,
+            test_set=self.test_set,
+        )
+
+
+def in_scratch(model: Checkpoint, scratch: Scratch) -> Checkpoint:
+    """Move the weights of a model that was loaded at the start out of memory, if it is large."""
+    weights = scratch(model.weights.nbytes).view("float32")
+    for _ in copying(model.weights, weights):
+        pass
+    return replace(model, weights=weights)
+
+
+def _finite(figure: float | None) -> float | None:
+    """Return a plain float, since a user's learner may give one of numpy."""
+    return float(figure) if figure is not None and math.isfinite(figure) else None
