@@ -43,6 +43,7 @@ class Contributors:
         self._record = record
         self._parts: dict[str, tuple[int, int]] = {}  # by id, the steps and the updates
         self._largest = len(last)
+        self._sleepers: set[str] = set()  # no longer awaited, and no newcomers when they return
         self._sleep_from = self._sleep_until = -math.inf
 
     def observe(self, advances: Iterable[Advance], now: float, idle: Iterable[str] = ()) -> None:
@@ -71,6 +72,7 @@ class Contributors:
         for node in silent:
             is_asleep = self._sleep_from <= self._last_seen_at(node) <= self._sleep_until
             if is_asleep and len(self.awaited) - 1 > max(_AWAKE_MIN * self._largest, 1):
+                self._sleepers |= self.awaited & {node}
                 self.awaited.discard(node)
         self.awaited -= record.crowded_out
         self.awaited -= {node for node in self.awaited - record.here if record.is_excluded(node)}
@@ -107,9 +109,8 @@ class Contributors:
     def have_trained(self) -> bool:
         """Whether the swarm has trained together since `advance` was called."""
         # a newcomer takes the place of one that has gone, as does a device with a new identity
-        expected = max(
-            len(self.awaited), len((self._parts.keys() | self.awaited) & self._record.here)
-        )
+        members = self.awaited | (self._sleepers & self._parts.keys() & self._record.here)
+        expected = max(len(members), len((self._parts.keys() | members) & self._record.here))
         done = len(self._done())
         return done > 1 and is_quorum(done, expected)
 
@@ -130,7 +131,8 @@ class Contributors:
     def advance(self) -> None:
         """Begin to count anew; requires `have_trained`."""
         self.last = self._done()
-        newcomers = len(self.last.keys() - self.awaited)
+        newcomers = len(self.last.keys() - self.awaited - self._sleepers)
+        self._sleepers = self._sleepers.intersection(self._record.known).difference(self.last)
         replaced = sorted(self.awaited - self._record.here - self.last.keys())[:newcomers]
         self.awaited = self.awaited.difference(replaced).union(self.last)
         self._largest = max(self._largest, len(self.awaited))

@@ -92,6 +92,14 @@ def test_a_restart_does_not_write_off_a_member_that_crashed_long_before():
     assert swarm.after(20, silent="d") is None
 
 
+def test_a_sleeper_that_returns_does_not_take_the_place_of_one_that_left_long_before():
+    swarm = Watched("abcde")
+    swarm.after(60, silent="e")
+    for _ in range(4):
+        swarm.after(3, silent="de")
+        assert swarm.after(5, silent="e") is None
+
+
 def test_a_third_of_a_sleeping_fleet_does_not_stand_for_it():
     swarm = Watched("abcdefghi")
     swarm.after(10, silent="hi")
