@@ -2,7 +2,7 @@
 
     training   it is here, and its count of steps grows at its usual pace
     away       the failure detector misses it, it says that it is paused, it is far below its own
-               usual pace (`core/exchange/usual_pace.py`), or it has taken no step that counts
+               usual pace (`core/exchange/step_counts.py`), or it has taken no step that counts
                while this node trained for `STALLED_S`; in a shorter break, or while it only lags,
                it is neither training nor away
     given up   it has been away for `GIVEN_UP_S`, or a newcomer has replaced it (`namesakes.py`)

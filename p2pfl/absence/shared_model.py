@@ -33,8 +33,7 @@ from p2pfl.core.results.provenance import (
     Provenance,
     is_negligible,
 )
-from p2pfl.node.model_writer import ModelWriter
-from p2pfl.node.result_store import ResultStore, in_scratch
+from p2pfl.node.result_store import ModelWriter, ResultStore, in_scratch
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Evaluation, ModelStore
 

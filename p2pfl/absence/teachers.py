@@ -25,8 +25,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import TEACHER, Provenance
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.node.model_writer import ModelWriter
-from p2pfl.node.result_store import ResultStore, in_scratch
+from p2pfl.node.result_store import ModelWriter, ResultStore, in_scratch
 from p2pfl.ports import Checkpoint, ModelStore, Teacher
 
 if TYPE_CHECKING:

@@ -39,8 +39,8 @@ from p2pfl.lan.storage.documents_file import load_documents, save_documents
 from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
 from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.lan.storage.kept_models import ModelDirectory
-from p2pfl.lan.storage.listening import save_listening
 from p2pfl.lan.storage.privacy_mark import guarantee_of
+from p2pfl.lan.storage.state_files import save_listening
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.lan.worker import StartGate, Worker, background

@@ -267,7 +267,7 @@ def _address_in(state_dir: Path) -> str:
     Raises:
         StateError: it was never started, has stopped, or its journal cannot be read.
     """
-    from p2pfl.lan.storage.listening import local_address
+    from p2pfl.lan.storage.state_files import local_address
 
     if os.path.isfile(state_dir / LOCK) and not is_running(state_dir):
         raise _stopped(state_dir)

@@ -1,4 +1,4 @@
-"""Estimates of durations that one stall does not decide.
+"""Measures durations, and estimates them so that one stall does not decide.
 
 Any measurement may include a moment in which the process was swapped out, frozen or asleep. A
 schedule that trusted it would also put off the next measurement, which could correct it. So a long
@@ -8,6 +8,7 @@ duration counts only once it has been seen twice, and every pause has a bound.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 SMOOTHING = 0.2
@@ -65,3 +66,33 @@ class CostPause:
             self.seconds = min(self.seconds, _UNCONFIRMED_PAUSE_S)
         self._previous_s = took_s
         return self.seconds
+
+
+class Stopwatch:
+    """Adds up the time of work that may overlap; it belongs to one thread, whose clock it gets.
+
+    Attributes:
+        seconds: up to the latest `start` or `stop`; any thread may read them.
+    """
+
+    def __init__(self, clock: Callable[[], float] = lambda: 0.0) -> None:
+        self.seconds = 0.0
+        self._clock = clock
+        self._running = 0
+        self._read_at = 0.0
+
+    def start(self) -> None:
+        """A piece of work begins."""
+        now = self._clock()
+        if self._running:
+            self.seconds += now - self._read_at
+        self._read_at, self._running = now, self._running + 1
+
+    def stop(self, *_: object) -> None:
+        """One has ended."""
+        now = self._clock()
+        if self._running:
+            self.seconds += now - self._read_at
+        self._read_at, self._running = now, self._running - 1
+
+    __enter__, __exit__ = start, stop

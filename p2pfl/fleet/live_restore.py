@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.errors import ConfigError, StateError, TaskError

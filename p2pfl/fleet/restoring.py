@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
-from p2pfl.core.exchange.replacement import KEPT, Cause
+from p2pfl.core.exchange.replica import KEPT, Cause
 from p2pfl.core.generations import age_of, generation_of, is_behind, steps_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.origin import Origin

@@ -18,7 +18,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import BYTES, Bytes, Encoded
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership.peer_table import PeerTable

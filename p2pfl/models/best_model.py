@@ -5,7 +5,7 @@ whenever the test data change, and the alarm's figures move with that score. The
 the checkpoints (`Baseline`), so the model's file is written only once.
 
 A node's own test data favour a model that has learnt from little else. So the best is chosen anew
-once the model has learnt from further members (`company.py`), unless they have spoilt it.
+once the model has learnt from further members (`trainers.py`), unless they have spoilt it.
 While some are away, a higher score counts only on test data of all classes.
 
 A loop evaluates by itself, and a node may keep no models. Nothing can be scored again then, and
@@ -29,11 +29,10 @@ from p2pfl.core.results.node_state import Baseline
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.core.results.score import Score
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.models.company import Company
 from p2pfl.models.score_watch import ScoreWatch, figure_of, least_fall, noise_of
-from p2pfl.node.model_writer import ModelWriter
-from p2pfl.node.overload import overloaded_members
-from p2pfl.node.result_store import ResultStore
+from p2pfl.models.trainers import Company
+from p2pfl.node.member_status import overloaded_members
+from p2pfl.node.result_store import ModelWriter, ResultStore
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 
 if TYPE_CHECKING:

@@ -62,9 +62,8 @@ from p2pfl.core.results.provenance import (
 )
 from p2pfl.models.best_model import BestModel
 from p2pfl.node import features
-from p2pfl.node.model_writer import ModelWriter
 from p2pfl.node.result import Result
-from p2pfl.node.result_store import ResultStore
+from p2pfl.node.result_store import ModelWriter, ResultStore
 from p2pfl.node.work import Spawn, frozen_copy
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 from p2pfl.support.text import one_line

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.parameters import Vector
 from p2pfl.core.wire.messages import AGE_MAX

@@ -9,6 +9,7 @@ departure, with timeouts on all requests.
 from __future__ import annotations
 
 import asyncio
+import logging
 import mmap
 import sys
 from collections.abc import Awaitable, Callable, Coroutine
@@ -21,7 +22,7 @@ from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.generations import steps_of
 from p2pfl.core.lateness import TIMER_S
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.node.overload import LoadWatch
+from p2pfl.node.member_status import OVERLOAD_WARNING, tells_of_overload
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.trust import ProofQueue
@@ -39,6 +40,8 @@ from p2pfl.ports import (
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
     from p2pfl.node.exchange.overlay import Overlay
+
+log = logging.getLogger(__name__)
 
 _SETTLING_S = 1.0
 _GOODBYES = 3
@@ -100,6 +103,32 @@ class PeerTasks:
         """Close the coroutines whose tasks were cancelled before they ran."""
         for coroutine in self._unstarted:
             coroutine.close()
+
+
+class LoadWatch:
+    """Measures the node's lateness during the pauses of its upkeep."""
+
+    def __init__(self, node: Components) -> None:
+        self._node = node
+        self._has_warned = False
+
+    async def sleep(self, seconds: float) -> None:
+        """Sleep for so long, and warn the first time that the node is overloaded."""
+        node, lateness = self._node, self._node.lateness
+        due, left_s = node.clock() + seconds, seconds
+        while left_s > 0:
+            timer_s = lateness.start_timer(node.clock(), left_s)
+            try:
+                await asyncio.sleep(timer_s)
+            finally:
+                lateness.stop_timer(node.clock())
+            left_s = due - node.clock() if timer_s < left_s else 0.0
+        node.state.link_policy.meter.on_timer(node.clock() - due)
+        if lateness.is_overloaded and not self._has_warned:
+            self._has_warned = True
+            log.warning("%s", OVERLOAD_WARNING)
+            if tells_of_overload(node):
+                node.recorder.notice(events.OVERLOADED, "it stands still for over half of the time")
 
 
 @dataclass(kw_only=True)

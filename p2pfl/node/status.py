@@ -17,7 +17,7 @@ from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import Basis
 from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
-from p2pfl.node import member_status, overload, weighting
+from p2pfl.node import member_status, weighting
 from p2pfl.ports import Evaluation
 from p2pfl.support.text import LINE_MAX, first_figures, one_line
 from p2pfl.support.units import list_text, size_text
@@ -133,7 +133,7 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "epsilon_spent": lambda node: _privacy(node).get("spent"),
     "budget_left": lambda node: _privacy(node).get("share_left"),
     "plan_left": lambda node: round(node.throttle.plan.left) if node.throttle.plan else None,
-    "downloaded": lambda node: node.puller.download.share,
+    "downloaded": lambda node: node.puller.downloaded_share,
     "staleness": lambda node: node.recorder.counters.staleness,
     "distance": lambda node: (
         node.recorder.counters.distance if any(node.recorder.counters.staleness_counts) else None
@@ -141,7 +141,7 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "bytes_in": lambda node: node.transport.traffic.bytes_in,
     "bytes_out": lambda node: node.transport.traffic.bytes_out,
     "throttled": lambda node: "; ".join(node.throttle.throttled),
-    "overloaded": lambda node: overload.tells_of_overload(node) or None,
+    "overloaded": lambda node: member_status.tells_of_overload(node) or None,
 }
 """The status fields that every node gossips; `dashboard.view` defines how they are shown."""
 
@@ -174,7 +174,7 @@ def describe(node: Components) -> dict[str, Any]:
     left_out = len(measured.metrics) - len(metrics) if measured else 0
     warnings = [
         *of_score.values(),
-        *([overload.WARNING] if overload.tells_of_overload(node) else ()),
+        *([member_status.OVERLOAD_WARNING] if member_status.tells_of_overload(node) else ()),
         *node.trust.warnings(),
         *node.incompatible.warnings(),
         *(node.responder.fault_models.warnings if node.responder.fault_models else ()),
@@ -257,7 +257,7 @@ def describe(node: Components) -> dict[str, Any]:
         "score_fell": int(FALL in of_score),
         "at_chance": int(CHANCE in of_score),
         "throttled": list(node.throttle.throttled),
-        "overloaded": overload.tells_of_overload(node),
+        "overloaded": member_status.tells_of_overload(node),
         "energy_j": node.throttle.energy_j,
         "fault_model": node.config.fault_model,
         "is_keyed": node.transport.authenticates,

@@ -9,7 +9,7 @@ import pytest
 
 from p2pfl.cli.models import describe_provenance
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import age_of, generation_of, steps_of
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX

@@ -7,7 +7,7 @@ import pytest
 from p2pfl.cli.member_table import member_lines
 from p2pfl.core.events import OVERLOADED
 from p2pfl.dashboard.view import node_rows
-from p2pfl.node.overload import WARNING
+from p2pfl.node.member_status import OVERLOAD_WARNING as WARNING
 from p2pfl.node.status import describe, gossiped_fields
 from tests.absence.test_absences import play
 from tests.node.sites import GOAL, Private

@@ -11,7 +11,7 @@ from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
-from p2pfl.core.cycle.stopwatch import Stopwatch
+from p2pfl.core.durations import Stopwatch
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.parts import unit_of, units_in, units_of
 

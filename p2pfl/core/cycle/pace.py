@@ -17,7 +17,7 @@ from statistics import median_low
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.cycle.cues import Cues, LoopPlan
-from p2pfl.core.cycle.stopwatch import Stopwatch
+from p2pfl.core.durations import Stopwatch
 from p2pfl.core.limits import StepController
 
 SHARE = 0.2

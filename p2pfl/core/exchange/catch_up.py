@@ -23,6 +23,10 @@ from p2pfl.core.generations import is_behind
 
 DOWNLOAD_FROM_AGE = 20
 """A younger model is so near the initial one that parts of it are mixed, and not downloaded."""
+FIRST_VALUES = 1 << 16
+"""The first part of a download; a model of this size is pulled whole."""
+TEACHER_EXTENSION = "teacher"
+"""With this, a `Pull` asks for an earlier model; see `absence/handover.py`."""
 
 
 class Transfer(Enum):

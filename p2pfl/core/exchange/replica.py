@@ -1,14 +1,20 @@
 """A node's own copy of the model: its weights and age, and all that changes them but a flow.
 
-It returns whole-vector arithmetic to the caller, as `exchange.py` describes. Replacing the weights
-starts a new *lineage*; `replacement.py` says what that drops and what it keeps.
+It returns whole-vector arithmetic to the caller, as `exchange.py` describes.
+
+`Replica.replace_model` is the one function that replaces the weights, which starts a new *lineage*.
+It always discards what was computed from the old ones: the flows and the update under way, the
+momentum, the drift correction, and the teacher of absent members' classes. The node's own counts,
+its optimizer and what it knows of the members always stay. `KEPT` says what depends on the cause.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from enum import Enum, auto
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 
@@ -27,7 +33,6 @@ from p2pfl.core.exchange.filters import CrashFilter, ModelFilter
 from p2pfl.core.exchange.mixing import (
     Mixing,
 )
-from p2pfl.core.exchange.replacement import KEPT, Cause
 from p2pfl.core.exchange.staleness import Staleness, caught_up
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.generations import NEGLIGIBLE_AGE, age_of, generation_of, is_behind, steps_of
@@ -44,6 +49,54 @@ from p2pfl.core.wire.messages import (
     Model,
     Pull,
 )
+
+
+class Cause(Enum):
+    """The reason for a replacement."""
+
+    NEWCOMER = auto()
+    """The own model has hardly trained, is of another training than a peer's, or is unsound."""
+    CATCH_UP = auto()
+    """A peer's model has gone on with the same training, while this node slept or was off."""
+    ROLLBACK = auto()
+    """The weights have overflowed or made steps fail, and the last sound ones return."""
+    RESTORE = auto()
+    """An operator has chosen a model at this node."""
+    PEERS_RESTORE = auto()
+    """A peer's model has a higher generation, so it goes back to a restore elsewhere."""
+    COMMON_MODEL = auto()
+    """A run by epochs or a lockstep puts in the model that all its members hold."""
+
+    @property
+    def is_peers_model(self) -> bool:
+        """Whether gossip has brought the model, and with it an origin."""
+        return self in (Cause.NEWCOMER, Cause.CATCH_UP, Cause.PEERS_RESTORE)
+
+
+class Kept(NamedTuple):
+    """What a replacement leaves in place.
+
+    Attributes:
+        mean: the estimate of the swarm's mean, if it has most of the new model's training. Without
+            it the node serves one peer's weights, which lean to that peer's data.
+        scores: the latest scores, and the finding that the swarm learns nothing more.
+        offsets: by which BatchNorm is corrected. They are the data's, so they fit any model of the
+            same training. The distance to the new model is never added to them.
+    """
+
+    mean: bool
+    scores: bool
+    offsets: bool
+
+
+KEPT = {
+    Cause.NEWCOMER: Kept(mean=False, scores=True, offsets=False),
+    Cause.CATCH_UP: Kept(mean=True, scores=True, offsets=True),
+    Cause.ROLLBACK: Kept(mean=False, scores=True, offsets=False),
+    Cause.RESTORE: Kept(mean=False, scores=False, offsets=False),
+    Cause.PEERS_RESTORE: Kept(mean=False, scores=False, offsets=False),
+    Cause.COMMON_MODEL: Kept(mean=False, scores=True, offsets=False),
+}
 
 
 class Replica:

@@ -2,7 +2,20 @@
 
 Every release states its count of steps in packets and rumours, so nothing is sent for this. It is
 the one measure of speed: the shares in the status, the warnings, waiting, and who is away since it
-has slowed down (`usual_pace.py`) all read it.
+has slowed down all read it.
+
+A device that swaps or runs a backup stays connected and takes a few steps, too few to stop the
+others forgetting its data. So each of its counts of steps is held against a quarter of its usual
+speed, and what it falls short by is summed, as in Page's CUSUM test (Biometrika, 1954):
+
+    shortfall = max(shortfall + seconds / 4 - steps / usual speed, 0)
+
+A member *lags* while it has a shortfall, and the model of that time may already lack its data. It
+is *slow* once the shortfall is as large as after standing still for its patience, and until it has
+made that up against half of its usual speed. One that was always slow has no shortfall.
+
+The usual speed counts only up to the observer's own. A fast device that falls to the others' speed,
+or waits for them, still holds its own against them.
 
 A node that waits bounds its lead in steps, as in stale synchronous parallel training. It does not
 match the members' speeds: two nodes that did so would keep each other slow after the slow member
@@ -20,7 +33,6 @@ from collections.abc import KeysView, Mapping
 from dataclasses import dataclass
 from statistics import median_low
 
-from p2pfl.core.exchange.usual_pace import UsualPace
 from p2pfl.core.limits import put_bounded
 
 BREAK_S = 60.0
@@ -33,6 +45,9 @@ _MEMORY_S = 60.0
 """The time constant of the mean speed."""
 _OBSERVED_EVERY_S = 1.0
 """A node that runs observes more often than this."""
+SLOW_SHARE, _BACK_SHARE = 0.25, 0.5
+SLOW_FOR_GOOD_S = 86_400.0
+"""After so long, the lower speed is a member's usual one; a backup is over sooner."""
 
 
 @dataclass(slots=True)
@@ -95,6 +110,60 @@ class _Counter:
         return max(self.lead_max + int(self.speed * overdue_s) - self.lead, 0)
 
 
+@dataclass(slots=True)
+class UsualPace:
+    """One member's pace.
+
+    Attributes:
+        speed: its mean steps a second when it last kept pace; 0 until that is measured.
+        patience_s: how long it may stand still; several of the usual gaps between its counts.
+        shortfall_s: in seconds of its usual training.
+        slow_since: when it became slow; infinity unless it is.
+        count, counted_at: its latest count that was judged, and the observer's running time then.
+        heard_at: when that was.
+    """
+
+    speed: float = 0.0
+    patience_s: float = 0.0
+    shortfall_s: float = 0.0
+    slow_since: float = math.inf
+    count: float = math.inf
+    counted_at: float = 0.0
+    heard_at: float = -math.inf
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether it counts as away."""
+        return self.slow_since < math.inf
+
+    def judge(self, count: int, running_s: float, speed_max: float, now: float) -> None:
+        """Take a count; one that a crash has set back only begins a new measurement.
+
+        Args:
+            running_s: for how long the observer has itself kept pace; other time is no evidence.
+            speed_max: the observer's own speed.
+        """
+        steps, seconds = count - self.count, running_s - self.counted_at
+        self.count, self.counted_at, self.heard_at = count, running_s, now
+        if steps < 0 or not self.speed:
+            return
+        expected_s = (_BACK_SHARE if self.is_slow else SLOW_SHARE) * seconds
+        limit_s = SLOW_SHARE * self.patience_s
+        trained_s = steps / min(self.speed, speed_max)
+        self.shortfall_s = min(max(self.shortfall_s + expected_s - trained_s, 0), limit_s)
+        if now - self.slow_since > SLOW_FOR_GOOD_S:
+            self.speed = self.shortfall_s = 0.0
+        if not self.shortfall_s:
+            self.slow_since = math.inf
+        elif self.shortfall_s == limit_s:
+            self.slow_since = min(self.slow_since, now)
+
+    def begin_slow(self, speed: float, patience_s: float, now: float) -> None:
+        """Take the usual speed of a member that was slow before the observer's restart."""
+        self.speed, self.patience_s, self.slow_since = speed, patience_s, now
+        self.shortfall_s = SLOW_SHARE * patience_s
+
+
 class StepCounts:
     """Follows the counts of the members that train, and that of this node, `me`.
 
@@ -102,7 +171,7 @@ class StepCounts:
         limit: how many members are remembered, also while they are gone.
 
     Attributes:
-        lagging, slow: the peers that are so, whether or not they are here; see `usual_pace.py`.
+        lagging, slow: the peers that are so, whether or not they are here.
         standing: the members that are here, and in a break.
     """
 

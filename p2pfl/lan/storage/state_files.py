@@ -18,7 +18,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.identity import IDENTITY, default_path, file_name, is_in_use, node_of
+from p2pfl.lan import addresses
+from p2pfl.lan.storage.identity import (
+    IDENTITY,
+    JOURNAL,
+    default_path,
+    file_name,
+    is_in_use,
+    node_of,
+)
+from p2pfl.lan.storage.journal import last_address
 from p2pfl.support.atomic_write import atomic_write, write_private
 from p2pfl.support.files import no_permission, read_bounded
 from p2pfl.support.system import make_file
@@ -38,6 +47,9 @@ DENY_REQUEST = "deny-request"
 RESTORE_REQUEST = "restore-request"
 COST_REQUEST = "cost-request"
 """Its question is `deny` or `retire`, a space and the member, or else `initial`."""
+LISTENING = "listening"
+"""Has `HOST:PORT` of the last start's socket; p2pfl 0.16 did not write it. The journal has only the
+advertised address, which may be a port that is forwarded only from outside."""
 _NOTE = "namesake-{}.json"
 FORMAT = 1
 _NAMESAKES_POLL_S = 5.0
@@ -327,3 +339,31 @@ def noted_in(state_dir: Path) -> list[Path]:
             if (path := _noted_path(note)) and note.name == _NOTE.format(node_of(path)):
                 found.append(path)
     return found
+
+
+def save_listening(state_dir: Path, address: str) -> None:
+    """Note where the node listens; a full disk does not keep it from starting."""
+    with suppress(OSError), atomic_write(state_dir / LISTENING, private=True) as file:
+        file.write(f"{address}\n".encode())
+
+
+def saved_listening(state_dir: Path) -> str | None:
+    """Return what `save_listening` has noted, whose host may be unspecified; None if it is lost."""
+    try:
+        text = read_bounded(state_dir / LISTENING).decode().strip()
+        return addresses.join(*addresses.parse(text))
+    except (OSError, ValueError, ConfigError):
+        return None
+
+
+def local_address(state_dir: Path) -> str | None:
+    """Return where this device reaches the node; None if it was never started.
+
+    Raises:
+        StateError: its journal is needed, and cannot be read.
+    """
+    address = saved_listening(state_dir) or last_address(state_dir / JOURNAL)
+    if address is None:
+        return None
+    host, port = addresses.parse(address)
+    return addresses.join("127.0.0.1" if host in ("::", "0.0.0.0") else host, port)  # noqa: S104

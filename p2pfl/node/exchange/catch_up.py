@@ -10,24 +10,27 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 import numpy as np
 
 from p2pfl.core.codecs import encode, standalone
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.byzantine import distance_and_norm
-from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, Transfer
-from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, FIRST_VALUES, Transfer
+from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Model, Pull
-from p2pfl.node.exchange.download import FIRST_VALUES, Download, pull
 from p2pfl.node.exchange.uploads import Uploads
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import Spawn, drive
+
+if TYPE_CHECKING:
+    from p2pfl.node.exchange.download import Download
 
 log = logging.getLogger(__name__)
 
@@ -51,20 +54,33 @@ class Puller:
     rng: np.random.Generator
     spawn: Spawn
     is_linked: Callable[[str], bool]
-    download: Download = field(init=False)
     uploads: Uploads = field(init=False)
+    _download: Download | None = None
     _mixes_at_download: int = 0
 
     def __post_init__(self) -> None:
         self._has_resumed = self.state.age > 0
         self.state.before_replacement.append(self._tell_of_restore)
-        self.download = Download(self.state, self.peers, self.rpc, self.download_sources)
         self.uploads = Uploads(
             state=self.state,
             reachability=self.peers.reachability,
             has_data=self.rpc.learner.has_data,
             on_far_behind=lambda: self.spawn(self.resync(_GATHERING_S), name="catch up"),
         )
+
+    @property
+    def download(self) -> Download:
+        """What fetches a peer's model; it is loaded when the node first does so."""
+        if self._download is None:
+            from p2pfl.node.exchange.download import Download
+
+            self._download = Download(self.state, self.peers, self.rpc, self.download_sources)
+        return self._download
+
+    @property
+    def downloaded_share(self) -> float | None:
+        """How much of a model has arrived; None if nothing is being downloaded."""
+        return self._download.share if self._download else None
 
     def callers(self) -> dict[str, tuple[str, int]]:
         """Return the digest and size of each model that a node has introduced, by its id."""
@@ -74,7 +90,7 @@ class Puller:
         """Begin the download that an exchange showed to be due. Call this periodically."""
         if self.state.catching_up.is_fetching:
             return
-        if self.state.mixes > self._mixes_at_download:
+        if self._download and self.state.mixes > self._mixes_at_download:
             self.download.drop()  # a node that mixes is no longer behind
         if older := self.state.catching_up.take_older():
             self.spawn(self.catch_up(*older), name="catch up")
@@ -202,6 +218,8 @@ class Puller:
 
     async def _pull(self, node: str) -> Model | None:
         """Fetch a member's whole model, since robust mode judges no parts."""
+        from p2pfl.node.exchange.download import pull
+
         cannot_be_called = self.peers.reachability.cannot_be_called
         if node in cannot_be_called():
             uploaded = await self.uploads.next_model(node)

@@ -16,6 +16,7 @@ import numpy as np
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.catch_up import FIRST_VALUES
 from p2pfl.core.exchange.staleness import caught_up
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
@@ -27,10 +28,6 @@ from p2pfl.node.peers.rpc import Rpc
 
 log = logging.getLogger(__name__)
 
-FIRST_VALUES = 1 << 16
-"""The first part; a model of this size is pulled whole."""
-TEACHER_EXTENSION = "teacher"
-"""With this, a `Pull` asks for an earlier model; see `absence/handover.py`."""
 _PART_S, _TIMEOUT_S, _RETRY_S, _FAILURES_MAX = 1.0, 10.0, 0.5, 6
 _SMALL_TRIES = 2
 """An exchange brings a small model too, and a node that is behind starts none meanwhile."""

@@ -21,6 +21,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.catch_up import TEACHER_EXTENSION
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
@@ -48,7 +49,6 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.node.exchange.calls import Calls, pack_wait
-from p2pfl.node.exchange.download import TEACHER_EXTENSION
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.uploads import Uploads
 from p2pfl.node.peers.documents import DocumentGossip

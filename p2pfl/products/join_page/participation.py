@@ -20,7 +20,7 @@ from p2pfl.dashboard.view import progress_of
 from p2pfl.errors import P2pflError, StateError, SumError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.storage.identity import is_in_use
-from p2pfl.lan.storage.listening import local_address
+from p2pfl.lan.storage.state_files import local_address
 from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.products.join_page import progress, results
 from p2pfl.products.join_page.choices import Choices, merged

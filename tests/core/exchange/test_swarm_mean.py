@@ -5,7 +5,7 @@ from itertools import cycle, islice
 import numpy as np
 import pytest
 
-from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of

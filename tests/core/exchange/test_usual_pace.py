@@ -2,8 +2,7 @@
 
 import pytest
 
-from p2pfl.core.exchange.step_counts import StepCounts
-from p2pfl.core.exchange.usual_pace import SLOW_FOR_GOOD_S
+from p2pfl.core.exchange.step_counts import SLOW_FOR_GOOD_S, StepCounts
 
 
 class Observer:

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange.replacement import Cause
+from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.mismatch import in_statuses
 from p2pfl.core.update.batch_norm import LEAK, PLAIN_CYCLES
 from p2pfl.core.update.norm_control import correction_by

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.core.cycle.stopwatch import Stopwatch
+from p2pfl.core.durations import Stopwatch
 
 
 def test_work_that_overlaps_counts_once():
