@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
@@ -121,7 +121,7 @@ class MemberRecord:
         self.known = {me: Member("", now)}
         self.here = {me}
         self.training: set[str] = set()
-        self.lagging: Container[str] = ()
+        self.lagging: Collection[str] = ()
         self.present: set[str] = set()
         self.away: set[str] = set()
         self.excluded: tuple[str, ...] = ()

@@ -159,13 +159,14 @@ class Keeper:
     def to_seal(self, mean_has_all: bool) -> Result:
         """Return the model of the next seal, which is as a rule the present one.
 
-        A site whose rate is near zero still signs, so seals would follow the others as they forget
-        its data. They take the shared model then, but robust sites sign only one near their own.
+        A site that is starved, or whose rate is near zero, still signs. So seals would follow the
+        others as they forget its data. They take the shared model then, but robust sites sign only
+        one near their own.
 
         Args:
             mean_has_all: all who have trained the node's own model are in its estimate of the mean.
         """
-        if self.shared.idle() and self._state.robust is None:
+        if (self.shared.idle() or self.shared.record.lagging) and self._state.robust is None:
             result = self.choose(sealed=False)
             if result.name == SHARED and result.provenance.run == self.shared.record.run:
                 return result

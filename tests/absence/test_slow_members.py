@@ -76,6 +76,17 @@ def test_a_starved_member_is_still_waited_for_while_another_stalls_now_and_then(
     play(story, train={"rest_s": 0})
 
 
+def test_seals_that_a_starved_member_signs_are_of_the_model_from_before():
+    async def story(world, a, b, c, d):
+        await asyncio.sleep(5)
+        async with stalling(c.context, 0.2, 0.01):
+            await asyncio.sleep(10)
+            keeper = a.node.keeper
+            assert keeper.to_seal(True).age == keeper.shared.model.age < a.node.state.age - 200
+
+    play(story)
+
+
 def test_a_stall_of_seconds_leaves_the_served_model_as_good_as_it_was():
     async def story(world, a, b, c, d):
         world.start(d)

@@ -57,7 +57,8 @@ class _Counter:
     Attributes:
         changed_at: when the count last grew; minus infinity if it has not yet.
         gaps: the latest times between two changes.
-        steps, seconds: sums that decay alike, and whose ratio is the speed.
+        steps, seconds: sums that decay alike.
+        speed: their ratio, once there is a gap.
         lead: the steps that this node has taken beyond the member's, since it was last behind.
         lead_max: covers the steps of which the news is under way. It never shrinks, or two nodes
             could each be too far ahead of the other.
@@ -69,13 +70,9 @@ class _Counter:
     patience_s: float = 0.0
     steps: float = 0.0
     seconds: float = 0.0
+    speed: float = 0.0
     lead: int = 0
     lead_max: int = 0
-
-    @property
-    def speed(self) -> float:
-        """The mean steps a second, once there is a gap."""
-        return self.steps / self.seconds
 
     @property
     def is_measured(self) -> bool:
@@ -98,6 +95,7 @@ class _Counter:
         self.changed_at = now
         self.steps = decay * self.steps + steps
         self.seconds = decay * self.seconds + gap_s
+        self.speed = self.steps / self.seconds
         self.gaps = (*self.gaps, gap_s)[-_GAPS_KEPT:]
         self.patience_s = max(_PATIENCE_GAPS * median_low(self.gaps), _PATIENCE_MIN_S)
         # what this node did while the count was overdue is not held against it
@@ -250,7 +248,8 @@ class StepCounts:
                 self.slow.add(peer)
             return
         if counter is not None and peer in self.slow and pace.speed:
-            counter.steps = pace.speed * counter.seconds  # that spell says nothing of its speed
+            # that spell says nothing of its speed
+            counter.speed, counter.steps = pace.speed, pace.speed * counter.seconds
         elif counter is not None and counter.is_measured:
             pace.speed, pace.patience_s = counter.speed, counter.patience_s
         self.lagging.discard(peer)
