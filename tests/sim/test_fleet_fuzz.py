@@ -54,6 +54,7 @@ FOUND_AT_OTHER_KINDS = {
     2045: "a new spec came before a restore was answered, which then ran twice",
     3041: "a restore at a stopped site brought a denied one back into the spec",
     3044: "a site that a relay had denied never told it of its model again",
+    4044: "a newcomer left out both of two sites that denied each other",
 }
 
 

@@ -236,7 +236,7 @@ class SpecFollower:
         """The sites to leave out; none beside an older site, which would put them back in."""
         if self._outline is not None:
             return set()
-        denied = denied_sites([self._denials, *(one.denials or () for one in offers.values())])
+        denied = denied_sites(self._denials, {at: one.denials or () for at, one in offers.items()})
         denied.discard(me)
         older = [at for at in sites if at in offers.keys() - denied and offers[at].denials is None]
         if older and me in offers and offers[me].has_any_of(denied):

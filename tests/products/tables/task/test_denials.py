@@ -53,7 +53,14 @@ def test_the_denial_of_a_node_that_had_no_part_in_the_spec_changes_nothing():
 
 def test_the_latest_decision_in_any_offer_holds():
     stale, newer = (("a", 1, False), ("b", 2, False)), (("a", 2, True), ("b", 1, True))
-    assert denied_sites([stale, newer, (("c", 1, True),), (("c", 1, False),)]) == {"b"}
+    of_others = {"x": newer, "y": (("c", 1, True),), "z": (("c", 1, False),)}
+    assert denied_sites(stale, of_others) == {"b"}
+
+
+def test_a_newcomer_sides_with_one_of_two_sites_that_deny_each_other():
+    told = {"a": (("b", 1, False),), "b": (("a", 2, False),)}
+    assert denied_sites((), told) == {"b"}
+    assert denied_sites((), told | {"c": told["b"]}) == {"a"}
 
 
 def swarm(folder, *, has_relay=False):
