@@ -28,7 +28,15 @@ from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import EPOCH_S, World
 from tests.sim.fleet_checks import LOOK_EVERY_S, Checks, Memory, Ruling
 from tests.sim.fleet_kinds import LOOPS, PRIVACY, RELAY, TABLE, LoopProgram, kinds_of, program_of
-from tests.sim.fleet_models import CYCLE_S, CYCLE_STEPS, DEVICES_MAX, Tracer, UpdateLog, updates_in
+from tests.sim.fleet_models import (
+    CYCLE_S,
+    CYCLE_STEPS,
+    DEVICES_MAX,
+    UPDATES_MAX,
+    Tracer,
+    UpdateLog,
+    updates_in,
+)
 from tests.sim.last_release import commands, module
 from tests.sim.mishaps import Result, pick
 from tests.sim.state_dirs import as_state_dir
@@ -55,6 +63,8 @@ DECISIONS = ("retire", "deny", "allow", "restore", "restore_stopped", "begin_ane
 CALM = "calm"
 LONG_SEEDS = (9, 18)
 """Of every 40, these have a longer story."""
+_UPDATES_OF_STORY = 3 * UPDATES_MAX // 4
+"""A story ends after so many, since the next calm might find no weight left to trace one."""
 
 
 def plan_of(seed, of_nodes):
@@ -141,7 +151,7 @@ class Fleet:
             self.rng = np.random.default_rng(seed)
             self.actions_begun += 1
             await getattr(self, kind)()
-            if self.checks.failures:
+            if self.checks.failures or self.log.count > _UPDATES_OF_STORY:
                 break
             await asyncio.sleep(pick(self.rng, PAUSES_S))
 
