@@ -11,8 +11,10 @@ speed, and what it falls short by is summed, as in Page's CUSUM test (Biometrika
     shortfall = max(shortfall + seconds / 4 - steps / usual speed, 0)
 
 A member *lags* while it has a shortfall, and the model of that time may already lack its data. It
-is *slow* once the shortfall is as large as after standing still for its patience, and until it has
-made that up against half of its usual speed. One that was always slow has no shortfall.
+is *slow* once the shortfall is as large as after standing still for three of its usual gaps (five
+seconds at least), and until it has made that up against half of its usual speed. That takes two
+late counts, since a single one follows any pause, such as a restart or a loop's validation. One
+that was always slow has no shortfall.
 
 The usual speed counts only up to the observer's own. A fast device that falls to the others' speed,
 or waits for them, still holds its own against them.
@@ -148,12 +150,13 @@ class UsualPace:
         expected_s = (_BACK_SHARE if self.is_slow else SLOW_SHARE) * seconds
         limit_s = SLOW_SHARE * self.patience_s
         trained_s = steps / min(self.speed, speed_max)
+        has_lagged = self.shortfall_s > 0
         self.shortfall_s = min(max(self.shortfall_s + expected_s - trained_s, 0), limit_s)
         if now - self.slow_since > SLOW_FOR_GOOD_S:
             self.speed = self.shortfall_s = 0.0
         if not self.shortfall_s:
             self.slow_since = math.inf
-        elif self.shortfall_s == limit_s:
+        elif has_lagged and self.shortfall_s == limit_s:
             self.slow_since = min(self.slow_since, now)
 
     def begin_slow(self, speed: float, patience_s: float, now: float) -> None:

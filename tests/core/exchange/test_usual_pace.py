@@ -59,6 +59,7 @@ def test_a_member_that_is_starved_again_soon_is_held_to_its_old_pace():
     [
         pytest.param([{"pi": 0.02}, {"pi": 0.02}], id="always slow"),
         pytest.param([{}, {"pi": 0.4}], id="a little slower"),
+        pytest.param([{}, {"pi": 0}, {"pi": 0.4}], id="a little slower after a pause"),
         pytest.param([{"pi": 30}, {}], id="a fast one falls to the observer's speed"),
         pytest.param([{"me": 0.05}, {}], id="the observer gets faster"),
         pytest.param([{}, {"me": 0.05, "pi": 0.05}, {}], id="both are starved"),
@@ -70,6 +71,16 @@ def test_nobody_is_slow(story):
     for shares in story:
         swarm.run(100, **shares)
     assert not swarm.ever_slow
+
+
+def test_a_member_that_pauses_to_validate_is_not_slow_and_its_speed_includes_the_pauses():
+    swarm = Observer()
+    swarm.run(20)
+    for _ in range(6):
+        swarm.run(45, pi=0)
+        swarm.run(6)
+    assert not swarm.ever_slow
+    assert swarm.counts.speeds()["pi"] == pytest.approx(40 * 6 / 51, rel=0.2)
 
 
 def test_an_observer_that_has_slept_does_not_judge_a_fellow_sleeper():
