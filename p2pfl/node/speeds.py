@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.exchange.step_counts import BREAK_S, StepCounts
 from p2pfl.core.results.node_state import KnownMember
+from p2pfl.core.update.rest import QUIET_S
 from p2pfl.core.wire.capabilities import COMMON_END, EARLIER_EPOCHS
 from p2pfl.node import weighting
 
@@ -171,7 +172,12 @@ class Speeds:
             # a starved member's bursts may be too short to refute that it is dead
             if others := self._counts.known_peers() - first_hand.keys():
                 first_hand |= node.peers.step_counts(others - node.peers.unsuspected())[1]
-            self._counts.judge(first_hand, now, is_paced=bool(rest_s or self.waits_for()))
+            for peer in node.peers.metered:  # its data plan sets its pace, after a fast start
+                first_hand.pop(peer, None)
+                self._counts.forget_pace(peer)
+            # a node that is paused has no rest of its own, but hears of the others'
+            is_resting = rest_s or (node.rest.is_held_back and node.rest.quiet_s(now) > QUIET_S)
+            self._counts.judge(first_hand, now, is_paced=bool(is_resting or self.waits_for()))
 
     @property
     def _is_gossiping(self) -> bool:

@@ -121,6 +121,31 @@ async def test_behind_a_relay_only_the_starved_member_is_slow(swarm):
 
 
 @pytest.mark.slow
+def test_a_paused_node_does_not_take_a_resting_swarm_for_slow():
+    async def story(world, a, b, c, d):
+        a.node.throttle.is_held = True
+        for _ in range(50):
+            await asyncio.sleep(5)
+            assert not a.node.speeds.paces().slow
+        assert b.node.rest.pause_s(b.node.clock()) > 20
+
+    play(story)
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_member_is_not_slow_for_keeping_to_its_data_plan(swarm):
+    train = {"rest_s": 0, "cycle_min_s": 0.5}
+    free = swarm.start("a1", Quadratic(CORNERS[0], 0.005), train=train)
+    plan = {"data_plan": "15MB/day"}
+    metered = swarm.start("b2", Quadratic(CORNERS[1], 0.005), train=train, throttle=plan)
+    for _ in range(20):
+        await asyncio.sleep(10)
+        assert not free.speeds.paces().lagging
+    assert 0 < metered.state.own_steps < free.state.own_steps / 4
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [{"stop": {"members": 3}}, {"fault_model": "byzantine"}])
 def test_nobody_is_slow_in_a_run_with_an_end_or_in_robust_mode(keys):
     async def story(world, a, b, c, d):

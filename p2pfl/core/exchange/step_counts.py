@@ -269,6 +269,12 @@ class StepCounts:
         self.slow &= self._paces.keys()
         return self._paces[peer]
 
+    def forget_pace(self, peer: str) -> None:
+        """Drop what is known of a peer's pace, so that it neither lags nor is slow."""
+        self._paces.pop(peer, None)
+        self.lagging.discard(peer)
+        self.slow.discard(peer)
+
     def usual_speeds(self) -> dict[str, float]:
         """Return the usual steps a second of the slow peers, which a restart must know."""
         return {peer: self._paces[peer].speed for peer in self.slow}
