@@ -240,7 +240,7 @@ class Swarm:
             first_seq=len(self.nodes) * SEQS_PER_INCARNATION if copy_of else 0,
             home=f"{name}/identity.json",
         )
-        self._tasks[name] = self._group.create_task(self._run(name, node), name=name)
+        self._tasks[name] = self._group.create_task(self._run(name, node, address), name=name)
         return node
 
     def start_averaging(self, name: str, model: Vector, **options: Any) -> Node:
@@ -257,8 +257,8 @@ class Swarm:
         """Start one averaging node per model, named a1, b2, ..."""
         return [self.start_averaging(NAMES[i], x, **options) for i, x in enumerate(models)]
 
-    async def _run(self, name: str, node: Node) -> None:
-        HOST.set(self.network.hosts[node.transport.address].context)  # so that it can be stalled
+    async def _run(self, name: str, node: Node, address: str) -> None:
+        HOST.set(self.network.hosts[address].context)  # so that it can be stalled
         self.ended[name] = await node.run()
 
     async def stop(self, name: str) -> None:

@@ -34,7 +34,7 @@ def test_a_stream_slowly_forgets_a_class_that_has_ceased_to_arrive(monkeypatch):
     assert long_after == [0, 127, 0]
 
 
-@pytest.mark.parametrize(("keys", "copies"), [({}, 3), ({"kept_models_bytes": 0}, 0)])
+@pytest.mark.parametrize(("keys", "copies"), [({}, 4), ({"kept_models_bytes": 0}, 0)])
 def test_teachers_count_in_the_estimate_but_only_warn(keys, copies, tmp_path, monkeypatch, caplog):
     config, learner = DeviceConfig(task="digits", **keys), learner_of(lambda: MODEL, (X, Y))
     need = needed_bytes(config, learner, has_files=False)
