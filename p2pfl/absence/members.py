@@ -6,7 +6,7 @@
                while this node trained for `STALLED_S`; in a shorter break, or while it only lags,
                it is neither training nor away
     given up   it has been away for `GIVEN_UP_S`, or a newcomer has replaced it (`namesakes.py`)
-    excluded   it is denied, revoked or retired (`../decisions.py`); like given up, while that holds
+    excluded   it is denied, revoked or retired (`fleet/decisions.py`); like given up meanwhile
 
 One that is away stays so until it trains. Silence alone says nothing, in a large swarm or on a
 slow line. The record is saved with each checkpoint, and peers tell each other who is away.

@@ -1,7 +1,8 @@
 """Shuts a member out of the whole swarm or lets it in again, and spreads that (`spreading.py`).
 
-A denial is a record like a retirement, but only an operator ends it. It has an extension and a
-capability of its own, since release 0.15 would take it for a retirement that a live member ends.
+A denial is a record like a retirement, but only an operator or a full table ends it. It has an
+extension and a capability of its own, since release 0.15 would take it for a retirement that a live
+member ends.
 
 A node refuses a denied member as it does one of `--deny`. So that member does not learn the record,
 and its own decisions reach nobody until it is let in again. A denial holds whoever has made it:

@@ -6,6 +6,7 @@ It returns whole-vector arithmetic to the caller, as `exchange.py` describes.
 It always discards what was computed from the old ones: the flows and the update under way, the
 momentum, the drift correction, and the teacher of absent members' classes. The node's own counts,
 its optimizer and what it knows of the members always stay. `KEPT` says what depends on the cause.
+A stale model's own weights keep a small share in the new ones (`staleness.py`).
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Cause(Enum):
     NEWCOMER = auto()
     """The own model has hardly trained, is of another training than a peer's, or is unsound."""
     CATCH_UP = auto()
-    """A peer's model has gone on with the same training, while this node slept or was off."""
+    """A peer's model is further on in the same training, as after this node's sleep or crash."""
     ROLLBACK = auto()
     """The weights have overflowed or made steps fail, and the last sound ones return."""
     RESTORE = auto()
