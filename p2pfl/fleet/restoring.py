@@ -159,8 +159,9 @@ class Restoring:
         """Return the weights that have all of the node's training, which may still change."""
         keeper, state = self.keeper, self._state
         present = keeper.latest().with_node_state(baseline=keeper.best.baseline())
-        # the estimate of the mean stands still while a node is alone
-        if present.has_mean and self._unmixed_steps() > _UNMIXED_CYCLES * state.cycle_steps:
+        # the estimate of the mean stands still while a node is alone, and through a catch-up
+        unestimated = steps_of(state.age) - steps_of(state.mean.age)
+        if present.has_mean and unestimated > _UNMIXED_CYCLES * state.cycle_steps:
             return state.x, present.of_model(LATEST)
         return keeper.present(), present.of_model(MEAN).with_last_score()
 
