@@ -52,14 +52,21 @@ class Credit:
         self._names = {key_of(node): (node, name) for node, name in (known | {me: name}).items()}
         self._of_flows: dict[str, frozenset[str]] = {}
         self._heard: dict[str, frozenset[str]] = {}
+        self._of_left_run: dict[tuple[int, int], frozenset[str]] = {}  # by run and lineage
 
     def enter_run(self, number: int) -> None:
-        """Take the number of the node's run; nobody has trained in a new one."""
+        """Take the number of the node's run; nobody has trained in a new one.
+
+        A restarted node may go back to the last run for a moment, which undoes none of its steps.
+        """
         if number == self._run:
             return
+        lineage = self._state.lineage
+        keys = self._of_left_run.get((number, lineage), frozenset())
+        self._of_left_run = {(self._run, lineage): self.keys()} if number < self._run else {}
         self.of_mean = frozenset()
         self._run = number
-        self._trainers = Trainers(self._me, (), self._state.own_steps, self._state.lineage)
+        self._trainers = Trainers(self._me, keys, self._state.own_steps, lineage)
         self._of_flows = dict.fromkeys(self._of_flows, frozenset())
         self._heard.clear()
 

@@ -52,7 +52,8 @@ def _links_below(
     header: list[str], columns: tuple[int, int], body: Iterator[Row], count: VertexCount
 ) -> list[Row]:
     """Leave out the header where it comes again, as in joined files, unless it names a vertex."""
-    links, repeats = [], []
+    links: list[Row] = []
+    repeats: list[Row] = []
     for row in body:
         if _repeats(row, header):
             repeats.append(row)
