@@ -199,9 +199,10 @@ def test_6_drift_correction_removes_most_of_the_bias_of_unequal_speeds() -> None
 def test_6_the_clip_of_momentum_keeps_sleepers_together_where_the_loss_is_flat(monkeypatch):
     def distance():
         trace = ran(
-            15.0,
+            25.0,
             nodes=10,
-            task={"name": "quadratic", "size": 10, "learning_rate": 0.0002},
+            node={"train": {"momentum": 0.99}},
+            task={"name": "quadratic", "size": 10, "learning_rate": 0.00002},
             compute={"step_s": 0.02},
             churn={"mode": "on-off", "offline": 0.3, "session_s": 2, "state": "kept"},
         )
