@@ -40,7 +40,7 @@ from p2pfl.ports import (
 )
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import SimSigner
-from p2pfl.sim.loop import HOST, VirtualLoop, run
+from p2pfl.sim.loop import HOST, HostContext, VirtualLoop, run
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
 
 NAMES = ["a1", "b2", "c3", "d4", "e5", "f6"]
@@ -240,7 +240,8 @@ class Swarm:
             first_seq=len(self.nodes) * SEQS_PER_INCARNATION if copy_of else 0,
             home=f"{name}/identity.json",
         )
-        self._tasks[name] = self._group.create_task(self._run(name, node, address), name=name)
+        context = self.network.hosts[address].context
+        self._tasks[name] = self._group.create_task(self._run(name, node, context), name=name)
         return node
 
     def start_averaging(self, name: str, model: Vector, **options: Any) -> Node:
@@ -257,8 +258,8 @@ class Swarm:
         """Start one averaging node per model, named a1, b2, ..."""
         return [self.start_averaging(NAMES[i], x, **options) for i, x in enumerate(models)]
 
-    async def _run(self, name: str, node: Node, address: str) -> None:
-        HOST.set(self.network.hosts[address].context)  # so that it can be stalled
+    async def _run(self, name: str, node: Node, context: HostContext) -> None:
+        HOST.set(context)  # so that it can be stalled
         self.ended[name] = await node.run()
 
     async def stop(self, name: str) -> None:
