@@ -211,7 +211,8 @@ def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, f
         ("0.13.0", ["absences"]),
         ("0.14.0", ["drift correction"]),
         ("0.15.0", ["momentum and timing"]),
-        ("0.16.0", []),
+        ("0.16.0", ["slow members"]),
+        ("0.17.0", []),
     ],
 )
 def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected):

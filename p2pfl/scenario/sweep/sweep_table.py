@@ -209,6 +209,11 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
                 "runs before 0.16 gossip with an earlier momentum and timing; a new --out computes "
                 "them anew"
             )
+        elif any(is_before((0, 17), one) and _has_update_rule(cell, one) for one in summaries):
+            said.append(
+                "runs of 0.16 treat slow members and BatchNorm differently; a new --out computes "
+                "them anew"
+            )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
             said.append(f"its nodes did exactly the same as with {twin}")
