@@ -69,6 +69,18 @@ def test_the_first_table_has_the_own_models_score_and_the_id_that_commands_take(
         assert texts(page, "#members-body [data-key=id]") == ["00000000", "9e3779b1"]
 
 
+@pytest.mark.parametrize("width", [960, 1100, 1440])
+def test_the_first_table_shows_all_its_columns_on_a_laptop(browser, width):
+    row = {"own_accuracy": 0.5, "alarm": "score fell", "version": "0.17.0", "overloaded": True}
+    seen = view(nodes=[member(0), member(1, name="camera-in-the-hall", **row)])
+    seen["fields"] = [field._asdict() for field in FIELDS]
+    size = {"width": width, "height": 800}
+    with Node(seen) as node, visit(browser, node.url, fragment="", viewport=size) as page:
+        wait(page, "members-body", "score fell")
+        box = page.locator(".wide:has(.members)")
+        assert box.evaluate("box => box.scrollWidth - box.clientWidth") == 0
+
+
 def test_the_page_of_a_table_compares_each_site_with_itself_alone(browser: Any) -> None:
     both = {"swarm": Metrics(auc=0.9), "alone": Metrics(auc=0.8), "gain": 0.1, "margin": 0.02}
     scores = Scores(task="classification", rows=400, **both)

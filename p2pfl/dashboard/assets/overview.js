@@ -170,8 +170,8 @@ export class Overview {
     });
     const notes = [
       met.length > MEMBERS && `And ${write.count(met.length - MEMBERS)} more, listed in the details below.`,
-      columns.some(([key]) => key === "own_accuracy") && "Own is the accuracy of each node's own model, which leans towards its data.",
       scores.length && `${title} of each node's live model, on its held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
+      columns.some(([key]) => key === "own_accuracy") && "Own is the accuracy of each node's own model, which leans towards its data.",
     ];
     setText(byId("members-note"), notes.filter(Boolean).join(" "));
     byId("no-nodes").hidden = met.length > 1 || swarm.view.is_keyed || Boolean(finalOf(swarm.view));
