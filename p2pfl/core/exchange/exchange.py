@@ -556,6 +556,8 @@ class GossipState(Replica):
         """Announce a flow that mixes the model as it was after so many own steps."""
         weight = min(flow.weight, 1) * _CARRIED.get(flow.payload.codec, 1.0)
         self.rule.on_flow(peers_pace, weight * flow.payload.size / self.x.size)
+        if (batch_norm := self.rule.batch_norm) is not None:
+            batch_norm.on_flow(codec_of(flow.payload.codec).block)
         if (repeats := self.link_policy.repeats).applies:
             moved = 1 + min(flow.mass_ratio, 1 / flow.mass_ratio)  # the heavier end takes less
             repeats.on_flow(peer, flow.payload.part, own_steps, weight * moved)

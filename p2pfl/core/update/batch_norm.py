@@ -10,6 +10,9 @@ the *offsets* d, which add up what flows f have done to their running means and 
 Then r - d follows the member's own batches. Flows conserve the sum of r, so r follows the members'
 mean: this is dynamic average consensus. A member only tells that it has begun to correct.
 
+A codec spreads its error over a block of values. Large statistics, as behind unscaled inputs, then
+drown the small ones beside them. So d takes only a share of a compressed flow (`_trust`).
+
 With `train.freeze_batchnorm = true` the layers are frozen instead, and only flows move r.
 
 This file runs in the node's thread, and `norm_control.py` in the one that trains.
@@ -69,7 +72,7 @@ class BatchNormStage(Stage):
         self._span = slice(layout.trained_size, layout.size)
         self._places = control.layers.places
         self._without_flows: Vector | None = None
-        self._steps = 1
+        self._steps = self._block = self._latest_block = 1
         state = saved.get(_ENTRY)
         if state is None or state.shape != (1 + 3 * self._places.shape[1],):
             state = np.zeros(1 + 3 * self._places.shape[1], np.float32)
@@ -91,6 +94,7 @@ class BatchNormStage(Stage):
             self._cycles = min(self._cycles + 1, PLAIN_CYCLES + 1)
             if self._corrects:
                 self._add_flows(self._without_flows, before)
+        self._block = self._latest_block  # that flow may still be arriving
         self._plan(age)
 
     def _plan(self, age: int) -> None:
@@ -109,9 +113,30 @@ class BatchNormStage(Stage):
 
     def _add_flows(self, now: Vector, before: Vector) -> None:
         with np.errstate(all="ignore"):  # x may have overflowed, and is then rolled back
-            flows = np.append(now - before, np.float32(0))[self._places]
-            offsets = np.where(flows != 0, (1 - LEAK) * self.offsets + flows, self.offsets)
+            moved = now - before
+            flows = self._by_channel(moved)
+            trusted = flows if self._block == 1 else flows * self._trust(moved)
+            offsets = np.where(flows != 0, (1 - LEAK) * self.offsets + trusted, self.offsets)
         self.offsets = np.nan_to_num(offsets, nan=0, posinf=0, neginf=0)
+
+    def _by_channel(self, statistics: NDArray[Any]) -> Vector:
+        return np.append(statistics, 0).astype(np.float32)[self._places]
+
+    def _trust(self, moved: Vector) -> Vector:
+        """Return the share of a compressed flow that counts in each channel, (2, channels).
+
+        It weighs the error, which is about the flow's rms in its block, against what the leak takes
+        from the channel's variance. Where that is far less, d fades, and the layer is a plain one.
+        """
+        blocks = np.arange(self._span.start, self._span.stop) // self._block
+        blocks -= blocks[0]
+        errors = np.bincount(blocks, np.square(moved, dtype=float)) / np.bincount(blocks)
+        leaked = LEAK * self.control.deviations_after(self._deviations) ** 2
+        return np.nan_to_num(leaked / (leaked + self._by_channel(errors[blocks])))
+
+    def on_flow(self, block: int) -> None:
+        """Note a flow whose codec encodes so many values together."""
+        self._block, self._latest_block = max(self._block, block), block
 
     def admitted(self, delta: Delta) -> Delta:
         """Return an update without what a script has written into frozen statistics."""

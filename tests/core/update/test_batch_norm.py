@@ -63,6 +63,17 @@ def test_an_update_is_no_flow_and_only_a_flow_leaks_its_values():
     assert offsets(state) == pytest.approx([1.5 - LEAK, 2, 0, 0], abs=1e-6)
 
 
+@pytest.mark.parametrize(("block", "expected"), [(1, 0.5), (256, 0)])
+def test_a_compressed_flow_does_not_count_beside_a_far_larger_one(block, expected):
+    learner, state = with_offsets((0, 0, 0, 0.001))
+    learner.step(state.x, 1, None)
+    learner.step(state.x, 1, None)
+    offsets(state)
+    state.rule.batch_norm.on_flow(block)
+    state.x[-4:-2] += 100, 0.5
+    assert offsets(state)[1] == pytest.approx(expected, abs=0.01)
+
+
 @pytest.mark.parametrize("cause", Cause)
 def test_a_replaced_model_is_no_flow_and_only_a_catch_up_keeps_the_offsets(cause):
     _, state = with_offsets()
@@ -154,3 +165,22 @@ def test_a_task_serves_the_statistics_of_all_even_of_a_column_that_is_constant_a
     assert served["0.running_var"][0] ** 0.5 == pytest.approx(deviation, rel=0.1)
     if not train:
         assert served["0.running_var"][1] == pytest.approx(1, rel=0.15)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("codec", ["near", "int8"])
+def test_the_codecs_error_in_large_statistics_does_not_shift_the_next_layer(codec):
+    """The members' data are alike, so the second layer's batches should stay centred."""
+    means = []
+
+    def two_layers():
+        first, second = (nn.BatchNorm1d(32, affine=False) for _ in range(2))
+        second.register_forward_hook(lambda _, __, output: means.append(output.mean(0).detach()))
+        return nn.Sequential(first, second, nn.Linear(32, 2))
+
+    x = np.random.default_rng(0).normal(5000, 1000, (512, 32)).astype(np.float32)
+    rows = x, np.arange(len(x)) % 2
+    task = SimpleNamespace(model=two_layers, train_data=rows, test_data=rows, batch_size=32)
+    nodes = Swarm(task, 2, compute={"step_s": 0.1}, node={"gossip": {"codec": codec}})
+    nodes.run(10)
+    assert 0 < torch.stack(means[-60:]).square().mean(1).sqrt().median() < 0.05
