@@ -121,3 +121,24 @@ def test_members_hold_again_if_a_model_has_moved_on_during_their_meeting(monkeyp
     play(loops, a, b, c)
     assert a.models == b.models
     assert "missed a meeting" not in caplog.text
+
+
+@pytest.mark.slow
+def test_nobody_waits_for_updates_that_their_holder_has_lost_since(monkeypatch):
+    hold, holds = Meetings.hold, []
+
+    async def lose_updates_of_the_first_hold(meetings):
+        holds.append(part := await hold(meetings))
+        if len(holds) > 1:
+            return part
+        meetings.release()  # as a snapshot does, which may have fewer updates
+        return part._replace(held=tuple(h._replace(updates=h.updates + 99) for h in part.held))
+
+    monkeypatch.setattr(Meetings, "hold", lose_updates_of_the_first_hold)
+    loops = Loops()
+    for name in "abc":
+        loops.host(name, 0.1)
+    a, b, c = (Meeter(name, 3) for name in "abc")
+    play(loops, a, b, c)
+    assert a.models == b.models == c.models
+    assert loops.world.loop.time() < 60

@@ -139,7 +139,10 @@ class Meetings:
         replica, present = self._member.gossip.replica, self._present()
         if replica.limit is None or replica.history.counts == replica.limit:
             return False
-        return replica.can_add or all(key in present for key in holders)
+        # One that has gone on without them has lost some, as when its model was replaced.
+        wanted = holding("", replica.origin, replica.limit).held
+        lacking = {key for key, part in self.board.ahead().items() if part.held != wanted}
+        return replica.can_add or all(key in present and key not in lacking for key in holders)
 
     def release(self) -> None:
         """End a call or a hold, also one that Ctrl-C has interrupted."""

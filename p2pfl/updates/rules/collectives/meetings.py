@@ -104,6 +104,11 @@ class Board:
             return set()
         return set(self.open.members - {self._me} - self._proposals_for(self.open).keys())
 
+    def ahead(self) -> dict[str, Part]:
+        """Return, by key, the latest part of each member that is at `place` or past it."""
+        latest = {key: known[max(known)] for key, known in self._proposals.items()}
+        return {key: one.part for key, one in latest.items() if one.call >= self.place}
+
     def notes(self, present: Collection[str], now: float) -> Iterator[Note]:
         """Decide what can be decided, and yield what this member has to say."""
         if (gathering := self.open) is not None:
