@@ -36,7 +36,7 @@ from transformers import (
 from transformers.utils import logging
 
 from p2pfl.integrations.transformers import SwarmCallback
-from p2pfl.lan.storage.export import export
+from p2pfl.storage.export import export
 
 MODEL = "sentence-transformers/all-MiniLM-L6-v2"
 WORDS = {

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from p2pfl.core.replication.documents import Document
-    from p2pfl.lan.storage.model_file import SavedModel
+    from p2pfl.storage.model_file import SavedModel
 
     is_table: Callable[[str | os.PathLike[str]], bool]
     newest_model: Callable[[Path, str | None], SavedModel]

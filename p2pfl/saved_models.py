@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from p2pfl import product_loader
-from p2pfl.lan.storage.model_file import SavedModel, read_stored
-from p2pfl.lan.storage.protection import has_roster
+from p2pfl.storage.model_file import SavedModel, read_stored
+from p2pfl.storage.protection import has_roster
 
 
 def read_model(path: Path, choice: str | None = None, *, saves_first: bool = True) -> SavedModel:

@@ -36,7 +36,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 gc.disable()  # importing torch and collecting make a million objects, and hardly any garbage
 
 if sys.platform == "win32":
-    collect_ignore = ["lan/storage/test_owners.py"]  # Windows has no root
+    collect_ignore = ["storage/test_owners.py"]  # Windows has no root
 
     if hasattr(ctypes.windll.ntdll, "wine_get_version"):
         # Wine reports success and makes no link; refuse, as Windows does for most users.

@@ -16,8 +16,8 @@ from p2pfl.config import DeviceConfig, LimitsConfig
 from p2pfl.core import topology
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
-from p2pfl.lan.storage.state_files import request_export
 from p2pfl.lan.transport.http import HttpTransport
+from p2pfl.storage.state_files import request_export
 from tests.lan.credentials.test_revocations import LIAR, caught
 from tests.lan.transport.test_http import come_true
 

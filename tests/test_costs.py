@@ -34,7 +34,7 @@ UNUSED = (
     "cryptography.x509",
     "p2pfl.core.links.data_plan",
     "p2pfl.core.privacy",
-    "p2pfl.lan.storage.budget_file",
+    "p2pfl.storage.budget_file",
     "p2pfl.lockstep",
     "p2pfl.products",
     "p2pfl.report",

@@ -14,9 +14,9 @@ import pytest
 import p2pfl
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import LearnerError
-from p2pfl.lan.storage import privacy_mark
+from p2pfl.storage import privacy_mark
 from tests.cli.commands import json_output, output
-from tests.lan.storage.test_protection import TASK
+from tests.storage.test_protection import TASK
 from tests.tiers import seeds
 
 DELTA = 1e-5

@@ -26,24 +26,16 @@ from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState, DataReport
 from p2pfl.dashboard.view import FIELDS
 from p2pfl.errors import NetworkError
-from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.interfaces import loopback_host, present
-from p2pfl.lan.storage import provenance_text, state_files
-from p2pfl.lan.storage.checkpoint_file import Checkpoints, may_be_of_0_1
-from p2pfl.lan.storage.documents_file import load_documents, save_documents
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
-from p2pfl.lan.storage.journal import SqliteJournal
-from p2pfl.lan.storage.kept_models import ModelDirectory
-from p2pfl.lan.storage.privacy_mark import guarantee_of
-from p2pfl.lan.storage.state_files import save_listening
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
-from p2pfl.lan.worker import StartGate, Worker, background
+from p2pfl.machine import device
+from p2pfl.machine.worker import StartGate, Worker, background
 from p2pfl.node import Node
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
@@ -57,12 +49,20 @@ from p2pfl.ports import (
     in_memory,
     with_defaults,
 )
+from p2pfl.storage import provenance_text, state_files
+from p2pfl.storage.checkpoint_file import Checkpoints, may_be_of_0_1
+from p2pfl.storage.documents_file import load_documents, save_documents
+from p2pfl.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
+from p2pfl.storage.journal import SqliteJournal
+from p2pfl.storage.kept_models import ModelDirectory
+from p2pfl.storage.privacy_mark import guarantee_of
+from p2pfl.storage.state_files import save_listening
 from p2pfl.support import system
 from p2pfl.support.atomic_write import atomic_write
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
-    from p2pfl.lan.storage.tensorboard import Scalars
+    from p2pfl.storage.tensorboard import Scalars
 
 _PORT_FILE = "port"
 """File in the state directory that holds the most recently used port."""
@@ -216,7 +216,7 @@ async def assemble(
 def _scratch(ready: Prepared, path: Path) -> Scratch:
     if ready.learner.layout.size <= PART_VALUES or not ready.role.keeps_models:
         return in_memory
-    from p2pfl.lan.storage.scratch import ScratchFiles
+    from p2pfl.storage.scratch import ScratchFiles
 
     return ScratchFiles(path, ready.config.checkpoint_bytes_per_day)
 
@@ -268,7 +268,7 @@ def _open_state_directory(
     config, role, learner = ready.config, ready.role, ready.learner
     is_replaced = False
     if ready.replaces_model:
-        from p2pfl.lan.storage.earlier_model import has_other_model, set_aside
+        from p2pfl.storage.earlier_model import has_other_model, set_aside
 
         is_replaced = has_other_model(path, learner.layout)
     is_fixed = role.has_fixed_model and not is_replaced
@@ -331,7 +331,7 @@ def _open_scalars(
     if config.tensorboard is None:
         return None
     if lasting.scalars is None:
-        from p2pfl.lan.storage import tensorboard
+        from p2pfl.storage import tensorboard
 
         folder = tensorboard.folder_of(Path(config.tensorboard), config.name, node)
         lasting.scalars = tensorboard.Scalars(dashboard, folder, fields=[one.key for one in FIELDS])

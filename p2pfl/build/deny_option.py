@@ -10,7 +10,7 @@ from p2pfl.core.membership.naming import find_member
 from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import kind_of, parse_node
-from p2pfl.lan.storage.kept_models import list_models
+from p2pfl.storage.kept_models import list_models
 from p2pfl.support.text import nfc, one_line
 
 log = logging.getLogger(__name__)

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING
 
 from p2pfl.core.parameters import Layout
 from p2pfl.core.replication.documents import Document
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile
-from p2pfl.lan.storage.identity import StateDir
-from p2pfl.lan.storage.protection import Protected
+from p2pfl.storage.checkpoint_file import CheckpointFile
+from p2pfl.storage.identity import StateDir
+from p2pfl.storage.protection import Protected
 
 if TYPE_CHECKING:
     from p2pfl.core.links.data_plan import DataPlan
     from p2pfl.lan.credentials.certificates import Credentials
-    from p2pfl.lan.storage.tensorboard import Scalars
+    from p2pfl.storage.tensorboard import Scalars
 
 
 @dataclass(slots=True)

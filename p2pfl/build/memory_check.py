@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pfl.config import DeviceConfig
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.lan import device
+from p2pfl.machine import device
 from p2pfl.node.memory import check_memory, forked_bytes, needed_bytes, teacher_bytes
 from p2pfl.ports import Learner
 from p2pfl.support.units import size_text
@@ -30,7 +30,7 @@ def estimate_memory(config: DeviceConfig, learner: Learner, state_dir: Path) -> 
             log.warning("cannot check whether this node fits into memory: pip install psutil")
         return None
     if has_files := learner.layout.size > PART_VALUES:
-        from p2pfl.lan.storage.scratch import has_disk
+        from p2pfl.storage.scratch import has_disk
 
         has_files = has_disk(state_dir, 4 * learner.layout.size)
     if config.check_memory:

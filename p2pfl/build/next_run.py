@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from p2pfl.core.generations import generation_of
-from p2pfl.lan.storage.kept_models import list_models
+from p2pfl.storage.kept_models import list_models
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 

@@ -12,8 +12,8 @@ from p2pfl.config import OPTION_ALIASES, OPTIONS_IN_TABLES, DeviceConfig
 from p2pfl.config.configuring import from_mapping, put
 from p2pfl.errors import ConfigError
 from p2pfl.errors.redaction import misplaced_secret
-from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.identity import (
+from p2pfl.storage import state_files
+from p2pfl.storage.identity import (
     default_path,
 )
 
@@ -76,7 +76,7 @@ def config_from_options(
             put(found, OPTIONS_IN_TABLES.get(name, name), plain)
     _refuse_secrets(found, where)
     if "topology" in found:
-        from p2pfl.lan.topology_files import is_topology_file, load_rule_of_node
+        from p2pfl.topology_files import is_topology_file, load_rule_of_node
 
         if is_topology_file(str(found["topology"])):
             name = str(found.get("name") or host_name())

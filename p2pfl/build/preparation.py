@@ -21,27 +21,27 @@ from p2pfl.build.role import MakeLearner, Role, products
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.core.wire import wire
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan import device
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.discovery import advertising
-from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.checkpoint_file import newest
-from p2pfl.lan.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.learning.user_code import unreceived
+from p2pfl.machine import device
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Discovery, Learner, PeerAnnouncement
+from p2pfl.storage import state_files
+from p2pfl.storage.checkpoint_file import newest
+from p2pfl.storage.identity import STUDY_FOLDER, device_path
 from p2pfl.support.text import VALID_NAME, is_valid_name
 
 if TYPE_CHECKING:
     from p2pfl.lan.discovery.announcement import Announcement
-    from p2pfl.lan.storage.budget_file import BudgetFile
     from p2pfl.learning.partition import Shard
+    from p2pfl.storage.budget_file import BudgetFile
 
 log = logging.getLogger(__name__)
 
@@ -155,8 +155,8 @@ def prepare(
     with ExitStack() as on_error:
         budget = mechanism = None
         if config.privacy.is_on:
-            from p2pfl.lan.storage.budget_file import BudgetFile
             from p2pfl.learning.private.private import Mechanism
+            from p2pfl.storage.budget_file import BudgetFile
 
             label = config.privacy.data or role.label or config.task
             budget = BudgetFile(config.privacy, label, config.swarm)
@@ -202,7 +202,7 @@ def check_options(config: DeviceConfig) -> None:
     if config.advertise is not None:
         advertising.check_advertised(config.advertise)
     if config.tensorboard is not None:
-        from p2pfl.lan.storage import tensorboard
+        from p2pfl.storage import tensorboard
 
         tensorboard.check()
     device.psutil_for(config.throttle)

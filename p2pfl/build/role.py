@@ -15,9 +15,9 @@ from p2pfl import product_loader
 from p2pfl.config import DeviceConfig
 from p2pfl.core.wire.messages import NO_MODEL
 from p2pfl.lan.credentials.invitation import Access
-from p2pfl.lan.storage.protection import Protected, protect
 from p2pfl.node import Node
 from p2pfl.ports import Checkpoint, Learner, StoredModel
+from p2pfl.storage.protection import Protected, protect
 
 if TYPE_CHECKING:
     import numpy as np
@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
     from p2pfl.build.next_run import DataMark
     from p2pfl.core.parameters import Layout
-    from p2pfl.lan.storage.budget_file import BudgetFile
     from p2pfl.learning.partition import Shard
     from p2pfl.learning.private.private import Mechanism
     from p2pfl.learning.task import Task
     from p2pfl.node.model_change import Follower, NodeView
+    from p2pfl.storage.budget_file import BudgetFile
 
 Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]

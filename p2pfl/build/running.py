@@ -19,8 +19,8 @@ from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import config_from_options
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.errors import ConfigError, lack_of_memory, memory_errors
-from p2pfl.lan.worker import StartGate, background
 from p2pfl.learning.task.task_loader import name_in_memory
+from p2pfl.machine.worker import StartGate, background
 from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Learner, PeerAnnouncement

@@ -13,7 +13,7 @@ from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
 from p2pfl.lan.credentials.keys import group_digits
 from p2pfl.lan.discovery import advertising
-from p2pfl.lan.storage.state_files import saved_listening
+from p2pfl.storage.state_files import saved_listening
 from p2pfl.support import shell
 
 

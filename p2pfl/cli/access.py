@@ -75,7 +75,7 @@ def saved_credentials(state_dir: Path) -> Credentials | None:
     """
     from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
-    from p2pfl.lan.storage.protection import certificate_of
+    from p2pfl.storage.protection import certificate_of
 
     if (cert := certificate_of(state_dir)) is not None:
         return observer(key=None, key_file=None, cert=cert, state_dir=str(state_dir))

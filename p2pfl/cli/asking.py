@@ -13,12 +13,12 @@ import click
 
 from p2pfl.cli.output import echo
 from p2pfl.errors import StateError, SumError
-from p2pfl.lan.storage.identity import swarm_of
-from p2pfl.lan.storage.protection import has_roster
 from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.products.sums.rules import wording
 from p2pfl.products.sums.rules.archive import Record
 from p2pfl.products.sums.rules.question import Question, Result
+from p2pfl.storage.identity import swarm_of
+from p2pfl.storage.protection import has_roster
 from p2pfl.support import shell
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ def announce_costs(state_dir: Path, decision: str, *, as_json: bool = False) -> 
     Args:
         decision: a question of `COST_REQUEST`.
     """
-    from p2pfl.lan.storage.state_files import COST_REQUEST, ask_question
+    from p2pfl.storage.state_files import COST_REQUEST, ask_question
 
     try:
         answer = ask_question(state_dir / COST_REQUEST, decision)

@@ -41,11 +41,11 @@ def export_onnx(
         ConfigError: ONNX cannot express the model, or the file cannot be written.
     """
     require_packages("an .onnx file", "onnx", "onnxruntime")
-    from p2pfl.lan.storage.export import export_metadata
     from p2pfl.products.tables.model.predictor import predictor_of
     from p2pfl.products.tables.onnx.check import Checker
     from p2pfl.products.tables.onnx.model import AS_IN_TABLE, Conversion
     from p2pfl.saved_models import read_model
+    from p2pfl.storage.export import export_metadata
 
     check_new(out, overwrite=overwrite)
     saved = read_model(source, model)
@@ -134,7 +134,7 @@ def _notes_on_levels(predictor: Predictor, further: dict[str, list[str]]) -> lis
 
 def _on_own_rows(checker: Checker, source: Path, unit: str, notes: list[str]) -> Comparison | None:
     """Compare on the table that the node has trained on, if it is still there; adds to `notes`."""
-    from p2pfl.lan.storage.state_files import read_task
+    from p2pfl.storage.state_files import read_task
 
     task = read_task(source).get("source", {}).get("path") if source.is_dir() else None
     if not isinstance(task, str) or not Path(task).is_file():

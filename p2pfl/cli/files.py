@@ -26,9 +26,9 @@ from p2pfl.product_loader import SPEC_FACT
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
-    from p2pfl.lan.storage.checkpoint_file import CheckpointFile
     from p2pfl.learning.task.personal import Personal
     from p2pfl.ports import Checkpoint
+    from p2pfl.storage.checkpoint_file import CheckpointFile
 
 _LARGE_BYTES = 100_000_000
 """A checkpoint of this size takes seconds to read and write."""
@@ -144,10 +144,10 @@ def export(
         return
     if levels:
         raise ConfigError("--levels is for an .onnx file; any other export finds all values itself")
-    from p2pfl.lan.storage import export as exporting
-    from p2pfl.lan.storage import state_files
-    from p2pfl.lan.storage.kept_models import choose_model
     from p2pfl.ports import BLUEPRINT
+    from p2pfl.storage import export as exporting
+    from p2pfl.storage import state_files
+    from p2pfl.storage.kept_models import choose_model
 
     tuned: list[Personal] = []
 

@@ -41,7 +41,7 @@ def finish(state_dir: Path, quiet: bool) -> None:
     waited for; the result is then the best model that they had signed. The exit status is 3 if that
     result is partial.
     """
-    from p2pfl.lan.storage import state_files
+    from p2pfl.storage import state_files
 
     if not _is_running(state_dir):
         raise StateError(_why_not_running(state_dir))
@@ -91,7 +91,7 @@ def _await_result(state_dir: Path, before: Sealed | None) -> Sealed:
 
 def _final(state_dir: Path) -> Sealed | None:
     """The node's newest seal, if that has ended a run."""
-    from p2pfl.lan.storage.kept_models import list_models
+    from p2pfl.storage.kept_models import list_models
 
     listing = list_models(state_dir)
     sealed = listing.sealed.provenance.sealed if listing.sealed else None
@@ -114,7 +114,7 @@ def _says_ended(state_dir: Path) -> bool:
 
 
 def _is_running(state_dir: Path) -> bool:
-    from p2pfl.lan.storage.identity import is_in_use
+    from p2pfl.storage.identity import is_in_use
 
     try:
         return is_in_use(state_dir)

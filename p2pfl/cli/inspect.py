@@ -235,7 +235,7 @@ def _with_own_path(status: Mapping[str, Any], which: str | None) -> Mapping[str,
     The node itself leaves its path out, since members read its status.
     """
     from p2pfl.cli.resolve import own_state_dirs, path_text, state_dir_of
-    from p2pfl.lan.storage.identity import node_of
+    from p2pfl.storage.identity import node_of
 
     if not (replaced := status.get("replaced")):
         return status

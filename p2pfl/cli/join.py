@@ -214,9 +214,9 @@ def _write_report(
     from p2pfl.build.next_run import finished_run
     from p2pfl.cli.report import report
     from p2pfl.core.results.provenance import decode_seal
-    from p2pfl.lan.storage.provenance_text import SEAL
     from p2pfl.report.study import replaced_sites
     from p2pfl.saved_models import read_model
+    from p2pfl.storage.provenance_text import SEAL
 
     state_dir = checked.state_dir
     is_silent = quiet or is_partial  # the node's last line has then said why it has no result

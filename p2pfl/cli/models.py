@@ -21,7 +21,7 @@ from p2pfl.support.units import count_text, list_text, size_text
 if TYPE_CHECKING:
     from p2pfl.core.results.listing import Listed, Listing
     from p2pfl.core.results.provenance import Provenance, Sealed
-    from p2pfl.lan.storage.checkpoint_file import CheckpointFile
+    from p2pfl.storage.checkpoint_file import CheckpointFile
 
 _OTHER_ROWS = " *"
 
@@ -73,7 +73,7 @@ def models(state_dir: Path, as_json: bool) -> None:
     The others are a history that thins out with age, those that a restore or a peer's model has
     replaced, and one that teaches absent members' classes.
     """
-    from p2pfl.lan.storage.kept_models import choose_model, list_models, warn_of_damage
+    from p2pfl.storage.kept_models import choose_model, list_models, warn_of_damage
 
     listing = list_models(state_dir)
     if not listing.models:
@@ -104,7 +104,7 @@ def _names(model: Listed, listing: Listing) -> list[str]:
 
 def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     from p2pfl.core.results.provenance import REPLACED
-    from p2pfl.lan.storage.provenance_text import time_text
+    from p2pfl.storage.provenance_text import time_text
 
     age, sealed = model.provenance.age, model.provenance.sealed
     provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
@@ -205,7 +205,7 @@ def _contributors(provenance: Provenance) -> str:
 
 def describe_model(found: CheckpointFile, *, has_score: bool = True) -> str:
     """Say which model was chosen, how good it is, and who trained it."""
-    from p2pfl.lan.storage.checkpoint_file import CHOSEN_AS
+    from p2pfl.storage.checkpoint_file import CHOSEN_AS
 
     return describe_provenance(found.about[CHOSEN_AS], found.saved.provenance, has_score=has_score)
 
@@ -233,7 +233,7 @@ def warn_if_untrained(state_dir: Path, found: CheckpointFile) -> None:
     """Warn on standard error, whatever the options, since such a model looks like any other."""
     from p2pfl.core.results.provenance import REPLACED
     from p2pfl.fleet.restore_rules import is_untrained
-    from p2pfl.lan.storage.kept_models import list_models
+    from p2pfl.storage.kept_models import list_models
 
     if not is_untrained(found.saved.age):
         return
@@ -248,7 +248,7 @@ def warn_if_untrained(state_dir: Path, found: CheckpointFile) -> None:
 def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:
     """Say what the user should know about a chosen model and its alternatives."""
     from p2pfl.core.results.provenance import TOLERANCE, gain
-    from p2pfl.lan.storage.kept_models import is_picked_privately, list_models
+    from p2pfl.storage.kept_models import is_picked_privately, list_models
 
     if is_picked_privately(found):
         return ["private test data picked this model: epsilon does not cover that, so keep it here"]

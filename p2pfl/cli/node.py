@@ -293,7 +293,7 @@ async def _run(
         network: file with the simulated network conditions of an experiment.
     """
     from p2pfl.build import run_node
-    from p2pfl.lan.worker import background
+    from p2pfl.machine.worker import background
 
     task = asyncio.current_task()
     assert task is not None

@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfl.cli.output import table_lines
 from p2pfl.cli.resolve import is_running, own_state_dirs, path_text
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, STUDY_FOLDER, swarm_of
+from p2pfl.storage.identity import IDENTITY, JOURNAL, STUDY_FOLDER, swarm_of
 
 
 def own_node_lines() -> list[str]:

@@ -44,11 +44,11 @@ def report(
     from `p2pfl train` gets a report too, with the scores of all sites together.
     """
     from p2pfl.core.results.provenance import SEALED
-    from p2pfl.lan.storage.provenance_text import SEAL
     from p2pfl.report import wording
     from p2pfl.report.content import make_report
     from p2pfl.report.page import alerts, render
     from p2pfl.saved_models import read_model
+    from p2pfl.storage.provenance_text import SEAL
 
     if out is None and not as_json:
         out = Path("report.html")

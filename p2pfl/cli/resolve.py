@@ -28,7 +28,8 @@ from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
 from p2pfl.lan.addresses import join, numeric_host, parse
 from p2pfl.lan.discovery.announcement import is_keyed, keyed_name
 from p2pfl.lan.discovery.mdns import browse
-from p2pfl.lan.storage.identity import (
+from p2pfl.ports import PeerAnnouncement
+from p2pfl.storage.identity import (
     IDENTITY,
     JOURNAL,
     LOCK,
@@ -37,8 +38,7 @@ from p2pfl.lan.storage.identity import (
     is_in_use,
     swarm_of,
 )
-from p2pfl.lan.storage.state_files import noted_in
-from p2pfl.ports import PeerAnnouncement
+from p2pfl.storage.state_files import noted_in
 from p2pfl.support import shell
 from p2pfl.support.text import nfc
 
@@ -89,7 +89,7 @@ def _namesakes(found: Path, services: list[Path], which: str, swarm: str | None)
     swarm = given_swarm or swarm
     others = list(services)
     for path in noted_in(found):
-        from p2pfl.lan.storage.journal import read
+        from p2pfl.storage.journal import read
 
         with suppress(OSError, P2pflError):
             starts = read(path / JOURNAL, "started") if (path / JOURNAL).is_file() else []
@@ -267,7 +267,7 @@ def _address_in(state_dir: Path) -> str:
     Raises:
         StateError: it was never started, has stopped, or its journal cannot be read.
     """
-    from p2pfl.lan.storage.state_files import local_address
+    from p2pfl.storage.state_files import local_address
 
     if os.path.isfile(state_dir / LOCK) and not is_running(state_dir):
         raise _stopped(state_dir)

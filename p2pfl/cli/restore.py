@@ -49,7 +49,7 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
     from p2pfl.cli.restore_scores import doubts, score_entries, score_lines
     from p2pfl.core.results.listing import model_id
     from p2pfl.fleet.restore_rules import INITIAL
-    from p2pfl.lan.storage.kept_models import list_models
+    from p2pfl.storage.kept_models import list_models
 
     model = INITIAL if model.lower() == INITIAL else model
     how = _at_running_node if is_running(state_dir) else _at_stopped_node
@@ -85,7 +85,7 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
 def _at_running_node(
     state_dir: Path, model: str
 ) -> tuple[Provenance, Provenance | None, Mapping[str, Any]]:
-    from p2pfl.lan.storage import provenance_text, state_files
+    from p2pfl.storage import provenance_text, state_files
 
     fix = "stop it, restore, and start it again"
     answer = state_files.answer_of(state_dir / state_files.RESTORE_REQUEST, model, fix)
@@ -97,8 +97,8 @@ def _at_running_node(
 def _at_stopped_node(
     state_dir: Path, model: str
 ) -> tuple[Provenance, Provenance | None, Mapping[str, Any]]:
-    from p2pfl.lan.storage.kept_models import list_models
-    from p2pfl.lan.storage.restore import restore as restore_model
+    from p2pfl.storage.kept_models import list_models
+    from p2pfl.storage.restore import restore as restore_model
 
     ages = [one.provenance.age for one in list_models(state_dir).models]
     found, replaced = restore_model(state_dir, model)
@@ -131,7 +131,7 @@ def _unconfirmed(answer: Mapping[str, Any]) -> Iterator[str]:
 
 def _how_to_go_on(state_dir: Path) -> str:
     """Sites whose run has ended take no model, so they have to begin the next one."""
-    from p2pfl.lan.storage.kept_models import list_models
+    from p2pfl.storage.kept_models import list_models
 
     newest = list_models(state_dir).sealed
     seal = newest.provenance.sealed.seal if newest and newest.provenance.sealed else None

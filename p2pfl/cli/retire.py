@@ -47,7 +47,7 @@ def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     return later, and none keeps that device's classes any longer. A run with --members then ends.
     If the device comes back, it is a member again; `p2pfl deny` keeps it out.
     """
-    from p2pfl.lan.storage.state_files import RETIRE_REQUEST
+    from p2pfl.storage.state_files import RETIRE_REQUEST
 
     state_dir = _running_node(at)
     costs = announce_costs(state_dir, f"retire {member}", as_json=as_json)
@@ -77,7 +77,7 @@ def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
 
     A private swarm stops training once it has fewer members than privacy.members.
     """
-    from p2pfl.lan.storage.state_files import DENY_REQUEST
+    from p2pfl.storage.state_files import DENY_REQUEST
 
     state_dir = _running_node(at)
     costs = announce_costs(state_dir, f"deny {member}", as_json=as_json)
@@ -112,7 +112,7 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     MEMBER is its name or id. All members learn of it, and the device reconnects by itself. It
     brings the model that it has trained meanwhile. A node's own --deny and revocations still hold.
     """
-    from p2pfl.lan.storage.state_files import DENY_REQUEST
+    from p2pfl.storage.state_files import DENY_REQUEST
 
     answer = _ask(_running_node(at) / DENY_REQUEST, f"allow {member}")
     outcome = [f"{_named(answer)} is allowed, except by nodes that have it in their own --deny"]
@@ -127,7 +127,7 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
 
 
 def _ask(request: Path, question: str) -> dict[str, Any]:
-    from p2pfl.lan.storage.state_files import answer_of
+    from p2pfl.storage.state_files import answer_of
 
     fix = "upgrade and restart it, or give another with --at"
     return answer_of(request, question, fix)

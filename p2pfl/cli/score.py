@@ -55,13 +55,13 @@ def score(models: tuple[str, ...], file: Path, as_json: bool, quiet: bool, **opt
     NODE:NAME takes one of those that `p2pfl models NODE` lists. FILE is a table with the label,
     or a folder with a folder of images for each class.
     """
-    from p2pfl.lan.storage.identity import IDENTITY
     from p2pfl.products.tables.model.labelled_rows import apply_models
     from p2pfl.products.tables.model.predictor import embedders_for, predictor_of
     from p2pfl.products.tables.model.site import read_options
     from p2pfl.products.tables.report.scoring import scores_of
     from p2pfl.products.tables.serving.served_model import model_id
     from p2pfl.saved_models import read_model
+    from p2pfl.storage.identity import IDENTITY
 
     if len(set(models)) < len(models):
         raise ConfigError("a model is named twice; NODE:NAME takes another one of the same node")

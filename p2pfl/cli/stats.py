@@ -159,11 +159,11 @@ def _saved_report(folder: Path) -> Report:
     Raises:
         StateError: it has none.
     """
-    from p2pfl.lan.storage.documents_file import load_documents
-    from p2pfl.lan.storage.identity import is_in_use, swarm_of
     from p2pfl.products.tables.analytics.own_findings import load_own, with_own
     from p2pfl.products.tables.analytics.report import make_report
     from p2pfl.products.tables.analytics.sites import SiteReader
+    from p2pfl.storage.documents_file import load_documents
+    from p2pfl.storage.identity import is_in_use, swarm_of
 
     swarm = swarm_of(folder)
     published = SiteReader().read(load_documents(folder))

@@ -151,8 +151,8 @@ def predict(
 def _absent_classes_note(about: Mapping[str, str], classes: Sequence[str]) -> str:
     """Only a seal tells which classes the sites have."""
     from p2pfl.core.results.provenance import decode_seal
-    from p2pfl.lan.storage.provenance_text import SEAL
     from p2pfl.report.descent import descent_of
+    from p2pfl.storage.provenance_text import SEAL
 
     try:
         return one_line(descent_of(decode_seal(about.get(SEAL, "")), classes).class_warning)

@@ -105,8 +105,8 @@ def show(
         measured = shape(rule, members)
     if path is not None:
         with progress_note(f"drawing {len(members):,} nodes", quiet=quiet):
-            from p2pfl.lan.topology_files import load_labels
             from p2pfl.scenario.plots import plot_topology
+            from p2pfl.topology_files import load_labels
 
             labels = load_labels(rule_or_file, MAX_NODES)
             figure = plot_topology(rule, members, measured, name, labels)
@@ -132,7 +132,7 @@ def resolve_rule(text: str) -> tuple[Rule, str]:
         ConfigError: neither a rule nor a file, or a mistake in it.
     """
     from p2pfl.core.topology import parse_rule
-    from p2pfl.lan.topology_files import is_topology_file, load_rule, read_rule
+    from p2pfl.topology_files import is_topology_file, load_rule, read_rule
 
     if is_topology_file(text):
         return load_rule(text, MAX_NODES), Path(text).stem
@@ -344,7 +344,7 @@ def _rule_row(name: str, nodes: int) -> dict[str, Any]:
 
 def _file_row(path: Path, nodes: int) -> dict[str, Any]:
     """Return the row of a topology file, with `error` set if the file is invalid."""
-    from p2pfl.lan.topology_files import description, read_rule
+    from p2pfl.topology_files import description, read_rule
 
     row = {"file": path.name, "about": "", "error": None}
     try:

@@ -61,10 +61,10 @@ def train(
     together. Every site has to approve, and gets it for `p2pfl predict`, `serve` and `report`.
     Ctrl-C leaves the question open.
     """
-    from p2pfl.lan.storage import checkpoint_file
     from p2pfl.products.roster.questions_folder import summed_model
     from p2pfl.products.tables.sums.sheet import wrapped
     from p2pfl.products.tables.sums.trained import Training, training_lines
+    from p2pfl.storage import checkpoint_file
 
     if out is not None:
         if out.suffix.lower() != ".safetensors":

@@ -76,7 +76,7 @@ def _state_path(swarm: str, name: str | None, state_dir: Path | None) -> Path:
         ConfigError: a name is empty.
     """
     from p2pfl.build import host_name
-    from p2pfl.lan.storage.identity import default_path, device_path
+    from p2pfl.storage.identity import default_path, device_path
 
     for option, text in (("--swarm", swarm), ("--name", name)):
         if text == "":
@@ -364,7 +364,7 @@ def identify(swarm: str, name: str | None, state_dir: Path | None, as_json: bool
 
     Give the same options as to `p2pfl node`. If the node has no key yet, one is created.
     """
-    from p2pfl.lan.storage.identity import node_key
+    from p2pfl.storage.identity import node_key
 
     path = _state_path(swarm, name, state_dir)
     own = node_key(path, swarm=swarm)

@@ -16,8 +16,8 @@ import numpy as np
 
 from p2pfl.core.parameters import SQRT, Layout, Vector
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
 from p2pfl.ports import MODEL
+from p2pfl.storage.checkpoint_file import CheckpointFile, newest
 
 if TYPE_CHECKING:
     from p2pfl.ports import Learner, Store

@@ -1,1 +1,1 @@
-"""The real world: sockets, multicast, files."""
+"""The real network: addresses, discovery, transport and credentials."""

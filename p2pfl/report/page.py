@@ -11,13 +11,13 @@ from xml.etree.ElementTree import Element, tostring  # nosec B405 # written, nev
 from p2pfl import product_loader
 from p2pfl.core.results.seal import SIGNED_AT, SINCE
 from p2pfl.lan.credentials.keys import group_digits
-from p2pfl.lan.storage.provenance_text import time_text
 from p2pfl.report import method, results, wording
 from p2pfl.report.content import Report
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
 from p2pfl.report.notation import day, names, quoted
 from p2pfl.report.score_history import score_history
 from p2pfl.report.work import work
+from p2pfl.storage.provenance_text import time_text
 from p2pfl.support.pinned import page_files
 
 _POLICY = "default-src 'none'; style-src 'unsafe-inline'"

@@ -17,9 +17,9 @@ from pathlib import Path
 
 from p2pfl.core.results.seal import Seal
 from p2pfl.lan.credentials.invitation import study_digest
-from p2pfl.lan.storage.identity import STUDY_FOLDER
 from p2pfl.report.notation import names
 from p2pfl.report.sites import Site
+from p2pfl.storage.identity import STUDY_FOLDER
 from p2pfl.support.files import read_bounded
 
 log = logging.getLogger(__name__)

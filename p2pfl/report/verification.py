@@ -12,9 +12,9 @@ from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.results.seal import Receipt, Seal, model_digest
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import NodeKey
-from p2pfl.lan.storage import sealed_arrays
-from p2pfl.lan.storage.model_file import SavedModel
-from p2pfl.lan.storage.provenance_text import MODEL_ID, SIGNED
+from p2pfl.storage import sealed_arrays
+from p2pfl.storage.model_file import SavedModel
+from p2pfl.storage.provenance_text import MODEL_ID, SIGNED
 
 Signature = Literal["valid", "invalid", "none"]
 

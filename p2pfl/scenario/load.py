@@ -19,7 +19,6 @@ from p2pfl.config import NodeConfig, configuring
 from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.topology import EDGES, Rule, edges
 from p2pfl.errors import CodeError, ConfigError
-from p2pfl.lan.topology_files import load_labels, load_rule
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task import task_file
 from p2pfl.learning.task.modules import late_imports, run_file
@@ -34,6 +33,7 @@ from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.setting import names_table
 from p2pfl.support.files import read_bounded
 from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name, parse_toml
+from p2pfl.topology_files import load_labels, load_rule
 
 log = logging.getLogger(__name__)
 

@@ -26,7 +26,6 @@ from p2pfl.core.topology import EDGES, edges
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
-from p2pfl.lan.topology_files import is_topology_file, load_rule
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.learning.partition import OWNERS
 from p2pfl.learning.task import BUILT_IN
@@ -36,6 +35,7 @@ from p2pfl.scenario.engine.dealing import Dealer, owners_at_start
 from p2pfl.scenario.spec.graphs import topology_text
 from p2pfl.scenario.spec.labels import read_labels, vertex_indices
 from p2pfl.scenario.spec.selectors import ByName, NameIndex, is_reserved, resolve_names, unpadded
+from p2pfl.topology_files import is_topology_file, load_rule
 
 log = logging.getLogger(__package__)
 

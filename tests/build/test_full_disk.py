@@ -9,8 +9,8 @@ import pytest
 
 import p2pfl
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.lan.storage.identity import IDENTITY, StateDir
 from p2pfl.products.tables.task import follower
+from p2pfl.storage.identity import IDENTITY, StateDir
 from p2pfl.support import atomic_write
 from tests.lan.transport.test_http import come_true
 from tests.products.tables.made_up import patients, write

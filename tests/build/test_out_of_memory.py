@@ -9,8 +9,8 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import OutOfMemoryError
-from p2pfl.lan.storage.checkpoint_file import newest
-from p2pfl.lan.worker import Worker
+from p2pfl.machine.worker import Worker
+from p2pfl.storage.checkpoint_file import newest
 from tests.cli.commands import refusal
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False}
@@ -97,7 +97,7 @@ async def test_a_program_learns_that_its_node_has_failed_at_the_last_save(tmp_pa
 def test_a_checkpoint_that_does_not_fit_is_not_damaged_and_stays(tmp_path, monkeypatch):
     asyncio.run(run(tmp_path, cycles=2))
     before = {path: path.read_bytes() for path in tmp_path.rglob("*.safetensors")}
-    monkeypatch.setattr("p2pfl.lan.storage.checkpoint_file._read_array", exhaust)
+    monkeypatch.setattr("p2pfl.storage.checkpoint_file._read_array", exhaust)
     with pytest.raises(OutOfMemoryError, match=SENTENCE):
         asyncio.run(run(tmp_path, cycles=2))
     assert SENTENCE in refusal("export", tmp_path, tmp_path / "model.npz")

@@ -5,9 +5,9 @@ import json
 import pytest
 
 import p2pfl
-from p2pfl.lan.storage.state_files import FINISH_REQUEST
 from p2pfl.products.roster.view import roster_view
 from p2pfl.products.sums.rules.question import Question
+from p2pfl.storage.state_files import FINISH_REQUEST
 from tests.dashboard.page_nodes import events, http_client
 from tests.products.roster.clinics import Clinics, until
 from tests.products.tables.made_up import patients, write

@@ -14,8 +14,8 @@ from p2pfl.build import load_task, task_config
 from p2pfl.build.event_feed import EventStream
 from p2pfl.errors import TaskError
 from p2pfl.events import Exchanged, Missed, PeerJoined, PeerLeft, Scored, Stopped
-from p2pfl.lan.storage.checkpoint_file import Checkpoints, newest
 from p2pfl.learning.numpy_learner import MLP
+from p2pfl.storage.checkpoint_file import Checkpoints, newest
 
 X = np.random.default_rng(0).normal(size=(200, 2))
 DATA = X, (X[:, 0] > 0).astype(int)

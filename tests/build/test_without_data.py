@@ -12,7 +12,7 @@ import pytest
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
-from p2pfl.lan.storage.export import export
+from p2pfl.storage.export import export
 from tests.lan.transport.test_http import come_true
 from tests.products.tables.made_up import patients, write
 

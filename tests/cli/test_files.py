@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.learning.task import build_learner, find_task
 from p2pfl.ports import Checkpoint
+from p2pfl.storage.checkpoint_file import Checkpoints
 from tests.cli.commands import json_output, output, p2pfl, refusal
 
 

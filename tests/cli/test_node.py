@@ -13,8 +13,8 @@ from p2pfl.build import Prepared, banner, host_name, prepare, run_node, state_pa
 from p2pfl.cli.node import load_config
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.lan.storage.identity import StateDir, default_path
 from p2pfl.products.tables.task.samples import sample_files
+from p2pfl.storage.identity import StateDir, default_path
 from tests.cli.commands import refusal
 
 

@@ -32,9 +32,9 @@ from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.discovery.announcement import keyed_name
-from p2pfl.lan.storage.identity import JOURNAL
-from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.storage.identity import JOURNAL
+from p2pfl.storage.journal import SqliteJournal
 from p2pfl.support.shell import quote
 from tests.cli.commands import json_output, output, p2pfl, written
 from tests.dashboard.page_nodes import LiveNode, http_client, live_node, promtool_check

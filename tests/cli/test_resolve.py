@@ -19,11 +19,11 @@ from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.discovery.announcement import keyed_name
-from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir, default_path
-from p2pfl.lan.storage.journal import read
-from p2pfl.lan.storage.state_files import leave_notes
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.storage import state_files
+from p2pfl.storage.identity import IDENTITY, JOURNAL, StateDir, default_path
+from p2pfl.storage.journal import read
+from p2pfl.storage.state_files import leave_notes
 from tests.build.test_arriving_data import until
 from tests.cli.commands import json_output, output, refusal
 

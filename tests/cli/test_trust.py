@@ -16,7 +16,7 @@ from p2pfl.lan.credentials.certificates import issue as issued
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.credentials.keys import ADMISSION, NodeKey, SwarmKey, group_digits, is_signature
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
-from p2pfl.lan.storage.identity import node_key
+from p2pfl.storage.identity import node_key
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
 from tests.lan.credentials.test_revocations import LIAR, caught
 from tests.platforms import has_mode, needs_posix

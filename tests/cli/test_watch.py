@@ -24,7 +24,7 @@ from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.discovery.announcement import Announcement
 from p2pfl.lan.discovery.mdns import Mdns
-from p2pfl.lan.worker import background
+from p2pfl.machine.worker import background
 from tests.cli.commands import p2pfl, written
 from tests.cli.watch_server import Server, id_of, node_row, view
 from tests.platforms import needs_posix

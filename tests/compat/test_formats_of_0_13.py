@@ -15,8 +15,8 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.lan.storage.checkpoint_file import newest, read_about
 from p2pfl.node.peers.peering import Peering
+from p2pfl.storage.checkpoint_file import newest, read_about
 from p2pfl.updates.members.quota import Charged
 from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.saved import from_text

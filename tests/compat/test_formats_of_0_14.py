@@ -12,8 +12,8 @@ import pytest
 from safetensors.numpy import load_file
 
 import p2pfl
-from p2pfl.lan.storage.checkpoint_file import NEWEST, newest, read_about
-from p2pfl.lan.storage.provenance_text import stored_fields
+from p2pfl.storage.checkpoint_file import NEWEST, newest, read_about
+from p2pfl.storage.provenance_text import stored_fields
 from tests.cli.commands import output
 from tests.compat.test_results import NORTH, assert_kept
 

@@ -16,9 +16,9 @@ import pytest
 
 import p2pfl
 from p2pfl.core.generations import generation_of
-from p2pfl.lan.storage.checkpoint_file import NEWEST, newest, read_about
-from p2pfl.lan.storage.provenance_text import stored_fields
 from p2pfl.node.peers.peering import Peering
+from p2pfl.storage.checkpoint_file import NEWEST, newest, read_about
+from p2pfl.storage.provenance_text import stored_fields
 from tests.cli.commands import json_output, output
 from tests.compat.test_results import NORTH, assert_kept
 

@@ -8,9 +8,9 @@ import pytest
 
 from p2pfl.build.preparation import _with_earlier_sharing
 from p2pfl.config import DeviceConfig, TableConfig
-from p2pfl.lan.storage import protection
 from p2pfl.products.study.approval import read_approval
 from p2pfl.products.tables.task.resuming import earlier_split, with_earlier_options
+from p2pfl.storage import protection
 
 HERE = Path(__file__).parent
 

@@ -7,8 +7,8 @@ import pytest
 from safetensors.numpy import load_file
 
 import p2pfl
-from p2pfl.lan.storage.checkpoint_file import NEWEST, newest
 from p2pfl.node.peers.peering import Peering
+from p2pfl.storage.checkpoint_file import NEWEST, newest
 from tests.cli.commands import output
 
 STATE = Path("gossip/north")

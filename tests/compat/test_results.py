@@ -14,9 +14,9 @@ from safetensors.numpy import load_file
 import p2pfl
 from p2pfl.build.next_run import DataMark, finished_run
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.lan.storage.checkpoint_file import NEWEST, newest
 from p2pfl.node.peers.peering import Peering
 from p2pfl.products.study import check
+from p2pfl.storage.checkpoint_file import NEWEST, newest
 from tests.cli.commands import json_output, output
 
 HERE = Path(__file__).parent

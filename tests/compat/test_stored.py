@@ -19,13 +19,13 @@ from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.core.events import Cycle, Evaluated, Exchanged, Fault, Notice, Started
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.revocations import verify_evidence
-from p2pfl.lan.storage.checkpoint_file import NEWEST, newest
-from p2pfl.lan.storage.journal import TABLES, SqliteJournal, events, read
 from p2pfl.scenario.load import load
 from p2pfl.scenario.replay import read_manifest, write_manifest
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep.sweep import plan_sweep, read_runs_of_0_1, read_summaries
 from p2pfl.scenario.sweep.sweep_ids import scenario_digest
+from p2pfl.storage.checkpoint_file import NEWEST, newest
+from p2pfl.storage.journal import TABLES, SqliteJournal, events, read
 from tests.cli.commands import json_output, output, refusal
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False}

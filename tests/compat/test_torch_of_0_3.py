@@ -8,9 +8,9 @@ from safetensors.numpy import load_file
 
 import p2pfl
 from p2pfl.core.parameters.settings import Kind, compare
-from p2pfl.lan.storage.checkpoint_file import NEWEST, newest
 from p2pfl.learning.outputs import saved_settings
 from p2pfl.learning.task import build_learner, find_task
+from p2pfl.storage.checkpoint_file import NEWEST, newest
 
 STORED = Path(__file__).parent / "0.3/torch"
 

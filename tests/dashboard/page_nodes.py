@@ -23,7 +23,7 @@ from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.transport.http import HttpTransport
-from p2pfl.lan.worker import Worker
+from p2pfl.machine.worker import Worker
 from p2pfl.node import Node
 from tests.node.swarm import Memory, Quadratic
 

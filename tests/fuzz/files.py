@@ -26,12 +26,6 @@ from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.topology import parse_rule
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.lan.addresses import parse
-from p2pfl.lan.storage.checkpoint_file import NEWEST, Checkpoints
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL, StateDir
-from p2pfl.lan.storage.journal import TABLES, SqliteJournal
-from p2pfl.lan.storage.journal import read as read_journal
-from p2pfl.lan.topology_files import description
-from p2pfl.lan.topology_files import read_rule as read_topology
 from p2pfl.learning.datasets import load_npz
 from p2pfl.learning.partition import parse_partition, parse_shard
 from p2pfl.ports import Checkpoint
@@ -41,6 +35,12 @@ from p2pfl.scenario.record import estimate, read_journals
 from p2pfl.scenario.replay import read as read_events
 from p2pfl.scenario.replay import read_manifest
 from p2pfl.scenario.spec import Scenario
+from p2pfl.storage.checkpoint_file import NEWEST, Checkpoints
+from p2pfl.storage.identity import IDENTITY, JOURNAL, StateDir
+from p2pfl.storage.journal import TABLES, SqliteJournal
+from p2pfl.storage.journal import read as read_journal
+from p2pfl.topology_files import description
+from p2pfl.topology_files import read_rule as read_topology
 from tests.fuzz.feeding import Target, emptied, may_raise, scratch
 
 HERE = Path(__file__).parents[2]

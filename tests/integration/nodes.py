@@ -42,9 +42,9 @@ from urllib.request import urlopen
 
 from p2pfl.core.events import Event
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.storage.identity import JOURNAL
-from p2pfl.lan.storage.journal import events
 from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.storage.identity import JOURNAL
+from p2pfl.storage.journal import events
 from tests.integration.netns import Lan
 
 PATIENCE_S = 90.0

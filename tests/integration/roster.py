@@ -24,8 +24,8 @@ import numpy as np
 from p2pfl.errors import StateError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.lan.storage.identity import node_key
 from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
+from p2pfl.storage.identity import node_key
 from tests.integration.internet import Internet
 from tests.integration.nodes import PATIENCE_S, Nodes, p2pfl
 

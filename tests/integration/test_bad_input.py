@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from p2pfl.cli import main
-from p2pfl.lan.storage.identity import IDENTITY
+from p2pfl.storage.identity import IDENTITY
 from tests.integration.nodes import PATIENCE_S, PROGRAM, TASK, Nodes, p2pfl
 
 pytestmark = pytest.mark.smoke

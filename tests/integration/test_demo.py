@@ -15,8 +15,8 @@ from threading import Thread
 import psutil
 import pytest
 
-from p2pfl.lan.storage.journal import read
 from p2pfl.scenario.output.tables import SERIES, SUMMARY
+from p2pfl.storage.journal import read
 
 DEMO = (sys.executable, "-m", "p2pfl", "demo", "--nodes", "3")
 NAMES = ("n1", "n2", "n3", "n4")

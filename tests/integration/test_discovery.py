@@ -27,7 +27,7 @@ from p2pfl.lan.addresses import join
 from p2pfl.lan.discovery.announcement import SERVICE, Announcement
 from p2pfl.lan.discovery.diagnostics import diagnose, exit_code, render
 from p2pfl.lan.discovery.mdns import POLL_S, Mdns, browse
-from p2pfl.lan.worker import background
+from p2pfl.machine.worker import background
 from p2pfl.ports import PeerAnnouncement
 from tests.integration.netns import Lan, needs_netns
 

@@ -26,10 +26,10 @@ from p2pfl.lan.credentials.certificates import Credentials, issue
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.lan.discovery.diagnostics import peer_findings
-from p2pfl.lan.storage.identity import JOURNAL, node_key
-from p2pfl.lan.storage.journal import last_address
 from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.storage.identity import JOURNAL, node_key
+from p2pfl.storage.journal import last_address
 from tests.integration.nodes import (
     Nodes,
     Result,

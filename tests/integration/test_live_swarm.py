@@ -7,7 +7,7 @@ import pytest
 from p2pfl.core.exchange import staleness_rules
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.events import Exchanged, PeerLeft
-from p2pfl.lan.storage.checkpoint_file import newest
+from p2pfl.storage.checkpoint_file import newest
 from tests.build.test_service import Failing, X, points
 
 TASK = "digits-numpy"

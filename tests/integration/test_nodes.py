@@ -18,9 +18,9 @@ from safetensors.numpy import load_file
 from p2pfl.core.events import MemberChanged, Started, Stopped
 from p2pfl.lan.discovery.announcement import Announcement
 from p2pfl.lan.discovery.mdns import Mdns
-from p2pfl.lan.storage.checkpoint_file import NEWEST, newest
 from p2pfl.learning.partition import parse_shard
 from p2pfl.learning.task import build_learner, find_task
+from p2pfl.storage.checkpoint_file import NEWEST, newest
 from tests.integration.nodes import (
     PATIENCE_S,
     TASK,

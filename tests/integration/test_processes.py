@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
-from p2pfl.lan.storage.journal import read
 from p2pfl.scenario.checks import figures, passed
 from p2pfl.scenario.process_engine.stage import run_processes
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Floats, Presence, Progress, Trace
+from p2pfl.storage.identity import IDENTITY, JOURNAL
+from p2pfl.storage.journal import read
 
 UP, PAUSED, DOWN = Presence.UP, Presence.PAUSED, Presence.DOWN
 APART = 1.0, 4.0

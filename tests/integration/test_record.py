@@ -14,10 +14,10 @@ from click.testing import CliRunner
 
 from p2pfl.cli.record import record
 from p2pfl.core.events import Cycle, Exchanged, Started
-from p2pfl.lan.storage.identity import JOURNAL
-from p2pfl.lan.storage.journal import read
 from p2pfl.scenario.engine.churn import step_times
 from p2pfl.scenario.load import load
+from p2pfl.storage.identity import JOURNAL
+from p2pfl.storage.journal import read
 from tests.integration.nodes import Nodes, mixed, until_all
 
 STEP_S = 0.01

@@ -14,7 +14,7 @@ from p2pfl.config import LimitsConfig, NodeConfig
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.transport.http import HttpTransport
-from p2pfl.lan.worker import Worker, background
+from p2pfl.machine.worker import Worker, background
 from p2pfl.node import Node
 from tests.lan.transport.test_http import come_true
 from tests.node.swarm import Memory

@@ -47,9 +47,9 @@ import numpy as np
 import p2pfl.lan
 from p2pfl.core.events import Cycle, Started
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.lan.storage.checkpoint_file import Checkpoints
-from p2pfl.lan.storage.identity import StateDir
-from p2pfl.lan.storage.journal import SqliteJournal, events
+from p2pfl.storage.checkpoint_file import Checkpoints
+from p2pfl.storage.identity import StateDir
+from p2pfl.storage.journal import SqliteJournal, events
 from p2pfl.ports import Checkpoint
 
 LAN = str(Path(p2pfl.lan.__file__).parent)
@@ -196,7 +196,7 @@ import json, os, signal, sys, time
 from pathlib import Path
 import numpy as np
 from p2pfl.core.events import Cycle
-from p2pfl.lan.storage.journal import SqliteJournal, events
+from p2pfl.storage.journal import SqliteJournal, events
 
 path, rounds = Path(sys.argv[1]) / "journal.sqlite", int(sys.argv[2])
 rng = np.random.default_rng(int(sys.argv[3]))

@@ -12,7 +12,7 @@ import pytest
 from p2pfl.core.wire.messages import Exchange
 from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.link_choice import LinkChoice, candidates
-from p2pfl.lan.worker import background
+from p2pfl.machine.worker import background
 from p2pfl.ports import PeerAnnouncement
 from tests.node.swarm import ManualDiscovery, TransportProxy, targets, virtual
 

@@ -27,10 +27,10 @@ from p2pfl.core.wire.messages import Reason
 from p2pfl.lan.credentials.certificates import Chain, issue
 from p2pfl.lan.credentials.keys import ADMISSION, NODE_KEY, NodeKey, SwarmKey
 from p2pfl.lan.discovery.announcement import incompatibility, parse_record
-from p2pfl.lan.storage.checkpoint_file import NEWEST
-from p2pfl.lan.storage.export import export
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
-from p2pfl.lan.storage.journal import events
+from p2pfl.storage.checkpoint_file import NEWEST
+from p2pfl.storage.export import export
+from p2pfl.storage.identity import IDENTITY, JOURNAL
+from p2pfl.storage.journal import events
 
 LOCAL: dict[str, Any] = {"task": "breast-cancer", "bind": "127.0.0.1", "mdns": False}
 

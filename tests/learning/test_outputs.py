@@ -12,11 +12,11 @@ from torch import nn
 
 import p2pfl
 from p2pfl.core.parameters.settings import SETTINGS_MAX, Kind, Settings, compare
-from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.outputs import generated, saved_settings
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.learning.task import Task, build_learner
+from p2pfl.storage.checkpoint_file import newest
 
 
 def rows(*shape, seed=0, tokens=False):

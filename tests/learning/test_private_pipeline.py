@@ -10,10 +10,10 @@ import torch
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy.privacy import sigma_for
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import Task, build_learner
+from p2pfl.storage.budget_file import BudgetFile
 
 MODELS = {"numpy": lambda: MLP(3, 2), "torch": lambda: torch.nn.Linear(3, 2)}
 VALID = [([1, 0, 1], 0), ([1e6, 0, -1e6], 1)]

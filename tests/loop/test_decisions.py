@@ -8,10 +8,10 @@ import pytest
 from p2pfl.errors import ConfigError
 from p2pfl.fleet.member_commands import deny
 from p2pfl.fleet.restore_command import restore
-from p2pfl.lan.storage.kept_models import list_models
-from p2pfl.lan.storage.restore import restore as restore_stopped
 from p2pfl.sim.threads import wait
 from p2pfl.sim.world import EPOCH_S
+from p2pfl.storage.kept_models import list_models
+from p2pfl.storage.restore import restore as restore_stopped
 from tests.loop.epochs import add_host
 from tests.loop.programs import join, meet, virtually
 from tests.sim.state_dirs import as_state_dir

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.errors import OutOfMemoryError
-from p2pfl.lan import device
+from p2pfl.machine import device
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from p2pfl.lan.storage import privacy_mark
+from p2pfl.storage import privacy_mark
 from tests.cli.commands import output
 from tests.compat.test_opacus_of_0_11 import Script, claims, with_lightning
 from tests.loop import test_private_runs

@@ -10,8 +10,8 @@ from torch import nn
 
 from p2pfl.absence import shared_model
 from p2pfl.build import config_from_options
-from p2pfl.lan.storage.kept_models import choose_model, list_models
 from p2pfl.sim.threads import sleep
+from p2pfl.storage.kept_models import choose_model, list_models
 from tests.loop import lockstep
 from tests.loop.programs import meet, polling, virtually
 from tests.loop.test_swarm import LOCAL, Loop

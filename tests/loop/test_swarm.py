@@ -17,11 +17,11 @@ from torch.utils.data import DataLoader
 
 import p2pfl
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.checkpoint_file import newest
-from p2pfl.lan.storage.identity import LOCK
 from p2pfl.learning.datasets import digits
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.storage.checkpoint_file import newest
+from p2pfl.storage.identity import LOCK
 from tests.loop.programs import polling, virtually
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}

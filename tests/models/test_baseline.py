@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2pfl.lan.storage.checkpoint_file import newest
+from p2pfl.storage.checkpoint_file import newest
 from tests.models.test_best_model import Device
 from tests.node.swarm import virtual
 

@@ -8,15 +8,15 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pfl.lan.storage import provenance_text
-from p2pfl.lan.storage.checkpoint_file import read
-from p2pfl.lan.storage.kept_models import choose_model, list_models
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.task import build_learner
 from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.node.status import describe
 from p2pfl.ports import Evaluation
+from p2pfl.storage import provenance_text
+from p2pfl.storage.checkpoint_file import read
+from p2pfl.storage.kept_models import choose_model, list_models
 from tests.cli.commands import json_output, output, p2pfl, refusal
 from tests.models.test_keeper import start
 from tests.node.swarm import virtual

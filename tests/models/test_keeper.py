@@ -15,13 +15,13 @@ from p2pfl.core.results.listing import model_id
 from p2pfl.dashboard.metrics import Metrics
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.checkpoint_file import Checkpoints
-from p2pfl.lan.storage.export import export
-from p2pfl.lan.storage.kept_models import ModelDirectory, choose_model, list_models
-from p2pfl.lan.storage.restore import restore
 from p2pfl.learning.task import find_task, prepare
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
+from p2pfl.storage.checkpoint_file import Checkpoints
+from p2pfl.storage.export import export
+from p2pfl.storage.kept_models import ModelDirectory, choose_model, list_models
+from p2pfl.storage.restore import restore
 from p2pfl.testing import Swarm
 from tests.node.swarm import NAMES, Quadratic, targets, virtual
 from tests.node.test_schedule import Decayed

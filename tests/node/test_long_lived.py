@@ -7,8 +7,8 @@ import pytest
 
 from p2pfl.build.memory_check import estimate_memory
 from p2pfl.config import DeviceConfig
-from p2pfl.lan import device
 from p2pfl.learning.task import Task, build_learner
+from p2pfl.machine import device
 from p2pfl.node.memory import needed_bytes
 from tests.absence.test_absences import MODEL, X, Y, learner_of
 

@@ -11,7 +11,7 @@ import p2pfl
 from p2pfl.cli.inspect import format_status
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import OutOfMemoryError
-from p2pfl.lan import device
+from p2pfl.machine import device
 from p2pfl.node.memory import check_memory, needed_bytes
 from p2pfl.support.units import size_text
 

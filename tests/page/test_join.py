@@ -11,10 +11,10 @@ from contextlib import ExitStack
 import pytest
 
 import p2pfl
-from p2pfl.lan.storage.state_files import FINISH_REQUEST
 from p2pfl.products.join_page.server import _assets
 from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.products.study import read_invitation
+from p2pfl.storage.state_files import FINISH_REQUEST
 from tests.page.visit import CONTRASTS, REFUSED, texts, wait
 from tests.products.join_page.studies import MARKUP, SUMS, TABLES, invitation
 from tests.products.tables.made_up import patients, write

@@ -7,10 +7,10 @@ import numpy as np
 from p2pfl.core.results.provenance import Provenance, Sealed
 from p2pfl.core.results.seal import Candidate, Fact, Measure, Receipt, Seal, Site, model_digest
 from p2pfl.lan.credentials.keys import NodeKey
-from p2pfl.lan.storage.checkpoint_file import Checkpoints
-from p2pfl.lan.storage.export import export
 from p2pfl.ports import Checkpoint
 from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.storage.checkpoint_file import Checkpoints
+from p2pfl.storage.export import export
 from tests.products.tables.made_up import learner
 
 FACTS = {"version": "0.4.0", "fault_model": "crash", "statistics": "shared"}

@@ -16,14 +16,14 @@ from p2pfl.core.results.provenance import Sealed, decode_seal
 from p2pfl.core.results.seal import BYTES_SENT, LIMITED_BY, STEPS, Measure, Unsigned, Why
 from p2pfl.lan.credentials.invitation import study_digest
 from p2pfl.lan.credentials.keys import NodeKey
-from p2pfl.lan.storage.checkpoint_file import write
-from p2pfl.lan.storage.export import export
-from p2pfl.lan.storage.identity import STUDY_FOLDER
 from p2pfl.learning.data.data import Schema
 from p2pfl.products.study.approval import STUDY_FILE
 from p2pfl.products.tables.task.samples import LABEL, sample_files
 from p2pfl.report.figures import Figures, Gain, Subgroup, Subgroups
 from p2pfl.saved_models import read_model
+from p2pfl.storage.checkpoint_file import write
+from p2pfl.storage.export import export
+from p2pfl.storage.identity import STUDY_FOLDER
 from tests.cli.commands import json_output, output, p2pfl, refusal, written
 from tests.products.tables.made_up import patients, site
 from tests.report.sealed import exported, seal_of, statement, stored, trained_together

@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.events import Cycle, Event, Exchanged, Started, Stopped
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
-from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.scenario.record import Journal, Timed
+from p2pfl.storage.identity import IDENTITY, JOURNAL
+from p2pfl.storage.journal import SqliteJournal
 
 WALL = 1.7e9
 BOOTED = WALL - 5000.0

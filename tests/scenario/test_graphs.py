@@ -14,9 +14,8 @@ from p2pfl import Scenario
 from p2pfl.cli.output import make_console
 from p2pfl.cli.topology import show
 from p2pfl.errors import ConfigError
-from p2pfl.lan.device import Memory
-from p2pfl.lan.topology_files import load_rule
 from p2pfl.learning.numpy_learner import MLP
+from p2pfl.machine.device import Memory
 from p2pfl.scenario.engine import capacity
 from p2pfl.scenario.engine.graph_check import graph_notes, link_use
 from p2pfl.scenario.evidence import doubts
@@ -24,6 +23,7 @@ from p2pfl.scenario.output import tables
 from p2pfl.scenario.output.progress import print_result
 from p2pfl.scenario.output.report import recording
 from p2pfl.testing import Swarm
+from p2pfl.topology_files import load_rule
 
 STAR = [("gateway", leaf) for leaf in ("cam", "door", "=1+1")]
 

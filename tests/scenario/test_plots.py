@@ -13,9 +13,9 @@ from matplotlib.figure import Figure
 
 from p2pfl.core.topology import RULES, Rule, edges, parse_rule
 from p2pfl.core.topology_analysis import adjacency, ids, shape
-from p2pfl.lan.topology_files import read_rule
 from p2pfl.scenario.plots import layout, plot_run, plot_topology
 from p2pfl.scenario.trace import Mark, Trace
+from p2pfl.topology_files import read_rule
 from tests.scenario.traces import empty, made, made_scenario, without_accuracy
 
 TOPOLOGIES = Path(__file__).parents[2] / "topologies"

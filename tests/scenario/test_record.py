@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from p2pfl.config import GossipConfig, NodeConfig, TrainConfig
 from p2pfl.core.events import Cycle, Evaluated, Exchanged
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.identity import JOURNAL
-from p2pfl.lan.storage.journal import SqliteJournal
 from p2pfl.scenario.engine.churn import step_times
 from p2pfl.scenario.load import load
 from p2pfl.scenario.record import Recording, estimate, read_journals, write_scenario
 from p2pfl.scenario.spec import Scenario, resolve_names
+from p2pfl.storage.identity import JOURNAL
+from p2pfl.storage.journal import SqliteJournal
 from tests.scenario.journals import BOOTED, VALUES, WALL, FakeNode, write_journal
 
 

@@ -21,11 +21,11 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.generations import steps_of
 from p2pfl.core.wire.messages import NO_MODEL
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.restore import restore
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Presence
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import EPOCH_S, World
+from p2pfl.storage.restore import restore
 from tests.sim.fleet_checks import LOOK_EVERY_S, Checks, Memory, Ruling
 from tests.sim.fleet_kinds import LOOPS, PRIVACY, RELAY, TABLE, LoopProgram, kinds_of, program_of
 from tests.sim.fleet_models import (

@@ -6,10 +6,10 @@ from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 from p2pfl.core.results.provenance import LATEST
-from p2pfl.lan.storage.checkpoint_file import Checkpoints, read
-from p2pfl.lan.storage.kept_models import ModelDirectory, list_models
 from p2pfl.sim.disk import File
 from p2pfl.sim.isolation import outside
+from p2pfl.storage.checkpoint_file import Checkpoints, read
+from p2pfl.storage.kept_models import ModelDirectory, list_models
 
 
 @contextmanager

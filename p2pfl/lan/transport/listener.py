@@ -34,11 +34,11 @@ from p2pfl.config import LimitsConfig
 from p2pfl.core.limits import RateLimiter, put_bounded
 from p2pfl.errors import NetworkError, PeerError, WireError
 from p2pfl.lan.addresses import join
-from p2pfl.lan.forks import close_on_fork
 from p2pfl.lan.transport.bodies import CHUNK_BYTES, transfer_timeout_s
 from p2pfl.lan.transport.outgoing import IS_BANNED, drop_frames, handshake_failure
 from p2pfl.lan.transport.readiness import Readiness
-from p2pfl.lan.worker import background
+from p2pfl.machine.forks import close_on_fork
+from p2pfl.machine.worker import background
 from p2pfl.ports import Service
 
 if TYPE_CHECKING:

@@ -17,8 +17,8 @@ from p2pfl.build import Prepared, banner, run_node
 from p2pfl.build.assembly import TransportWrapper
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import OutOfMemoryError, StateError, lack_of_memory
-from p2pfl.lan.worker import background
 from p2pfl.loop.background.timing import Timing
+from p2pfl.machine.worker import background
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation
 from p2pfl.support import spool, system

@@ -24,12 +24,12 @@ from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
 from p2pfl.core.update.schedule import are_alike
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.model_file import LOOP_STARTS
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.node import Node
 from p2pfl.node.start import in_place_of
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, pack_json, unpack_json
+from p2pfl.storage.model_file import LOOP_STARTS
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text

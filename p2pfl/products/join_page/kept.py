@@ -19,8 +19,8 @@ from typing import Any, Literal
 from pydantic import BaseModel
 
 from p2pfl.errors import P2pflError, StateError
-from p2pfl.lan.storage.identity import default_path
 from p2pfl.products.study.approval import read_approval
+from p2pfl.storage.identity import default_path
 from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 

@@ -19,8 +19,6 @@ from p2pfl.dashboard.proxy import Proxy
 from p2pfl.dashboard.view import progress_of
 from p2pfl.errors import P2pflError, StateError, SumError
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.storage.identity import is_in_use
-from p2pfl.lan.storage.state_files import local_address
 from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.products.join_page import progress, results
 from p2pfl.products.join_page.choices import Choices, merged
@@ -32,6 +30,8 @@ from p2pfl.products.roster.question_list import listing
 from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.products.study import check, read_invitation
 from p2pfl.products.sums.rules.wording import AGAIN
+from p2pfl.storage.identity import is_in_use
+from p2pfl.storage.state_files import local_address
 from p2pfl.support.atomic_write import write_private
 
 _STATUS_KEPT_S = 15.0

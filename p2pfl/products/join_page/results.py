@@ -13,7 +13,6 @@ from typing import Any
 from p2pfl.build.next_run import finished_run
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.errors import ConfigError, P2pflError
-from p2pfl.lan.storage.provenance_text import SEAL
 from p2pfl.products.join_page.commands import errors_in, remarks_in, run_command
 from p2pfl.products.join_page.uploads import Upload
 from p2pfl.products.roster.answers_page import Answer, answers_page
@@ -24,6 +23,7 @@ from p2pfl.report.content import make_report
 from p2pfl.report.notation import names
 from p2pfl.report.page import alerts
 from p2pfl.saved_models import read_model
+from p2pfl.storage.provenance_text import SEAL
 from p2pfl.support.units import count_text
 
 REPORT, MODEL, ONNX = "report.html", "model.safetensors", "model.onnx"

@@ -9,7 +9,6 @@ from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl import __version__
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.provenance_text import time_text
 from p2pfl.products.roster.questions_folder import QuestionsFolder
 from p2pfl.products.sums.rules import calls, wording
 from p2pfl.products.sums.rules.archive import Record
@@ -26,6 +25,7 @@ from p2pfl.products.tables.sums.trained import Training, training_lines
 from p2pfl.report.markup import note, paragraph, section, table, tag
 from p2pfl.report.notation import day
 from p2pfl.report.page import document
+from p2pfl.storage.provenance_text import time_text
 
 _NOISED = (
     "Every total had the noise of differential privacy. That covers neither further records of the "

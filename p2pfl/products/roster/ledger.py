@@ -12,10 +12,10 @@ from pathlib import Path
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.products.roster.questions_folder import QuestionsFolder
 from p2pfl.products.sums.rules.accounts import RosterLedger
 from p2pfl.products.sums.rules.archive import model_of, pack, unpack
+from p2pfl.storage.budget_file import BudgetFile
 from p2pfl.support.atomic_write import atomic_write
 
 log = logging.getLogger(__name__)

@@ -23,13 +23,13 @@ import numpy as np
 from pydantic import BaseModel, ValidationError
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.identity import QUESTIONS, is_in_use
-from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.ports import pack_json
 from p2pfl.products.sums.rules.archive import Archive
 from p2pfl.products.sums.rules.question import Result
 from p2pfl.products.sums.rules.roll_call import Standing
 from p2pfl.products.sums.rules.wording import Waiting
+from p2pfl.storage.identity import QUESTIONS, is_in_use
+from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
 

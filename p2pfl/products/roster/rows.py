@@ -9,7 +9,6 @@ from threadpoolctl import threadpool_limits
 
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.data.data import fingerprints
 from p2pfl.products.sums.rules.question import Plan, Question, Roster
 from p2pfl.products.tables.model import holdout
@@ -20,6 +19,7 @@ from p2pfl.products.tables.sums.cautions import outside_sentences
 from p2pfl.products.tables.sums.planner import plan
 from p2pfl.products.tables.task import resuming
 from p2pfl.products.tables.task.task import check_options
+from p2pfl.storage.budget_file import BudgetFile
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)

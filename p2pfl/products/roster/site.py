@@ -25,8 +25,6 @@ from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import ConfigError, P2pflError, StateError, SumError, TaskError
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.lan.credentials.keys import group_digits
-from p2pfl.lan.storage.budget_file import BudgetFile
-from p2pfl.lan.storage.protection import Protected, RosterStart, protect
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node import Node
 from p2pfl.ports import Learner
@@ -43,6 +41,8 @@ from p2pfl.products.sums.rules.protocol import digest
 from p2pfl.products.sums.rules.question import Plan, Question, Roster
 from p2pfl.products.sums.rules.respondent import Respondent
 from p2pfl.products.sums.service import Sums
+from p2pfl.storage.budget_file import BudgetFile
+from p2pfl.storage.protection import Protected, RosterStart, protect
 
 log = logging.getLogger(__name__)
 

@@ -20,7 +20,6 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.core.replication.reader import Reader
 from p2pfl.errors import ConfigError, StateError, SumError
 from p2pfl.lan.credentials.invitation import Access
-from p2pfl.lan.storage.protection import Protected, RosterStart, protect, unapproved
 from p2pfl.node import Node
 from p2pfl.products.roster.ledger import LedgerFiles, user_ledgers
 from p2pfl.products.roster.questions_folder import ROLL_CALL, Command, QuestionsFolder
@@ -30,6 +29,7 @@ from p2pfl.products.sums.rules.question import Plan, Question, Roster
 from p2pfl.products.sums.rules.roll_call import ROLL, Roll, RollCall, Standing
 from p2pfl.products.sums.rules.succession import SUCCEEDS, has_same_sites, statement
 from p2pfl.products.tables.sums.listed import is_affordable, parse_listed
+from p2pfl.storage.protection import Protected, RosterStart, protect, unapproved
 
 _POLL_S = 0.2
 _RETRY_S = 5.0

@@ -26,9 +26,14 @@ from pydantic import BaseModel
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_KEY
-from p2pfl.lan.storage import protection
-from p2pfl.lan.storage.garbled_keys import ungarbled
-from p2pfl.lan.storage.identity import (
+from p2pfl.products.study.own_choices import OwnChoices
+from p2pfl.products.study.study import Study, parse_study
+from p2pfl.products.study.task_file import place_data
+from p2pfl.products.tables.spec.spec_file import spec_text
+from p2pfl.products.tables.task.resuming import EMBEDDINGS
+from p2pfl.storage import protection
+from p2pfl.storage.garbled_keys import ungarbled
+from p2pfl.storage.identity import (
     IDENTITY,
     LOCK,
     QUESTIONS,
@@ -38,11 +43,6 @@ from p2pfl.lan.storage.identity import (
     locked,
     swarm_of,
 )
-from p2pfl.products.study.own_choices import OwnChoices
-from p2pfl.products.study.study import Study, parse_study
-from p2pfl.products.study.task_file import place_data
-from p2pfl.products.tables.spec.spec_file import spec_text
-from p2pfl.products.tables.task.resuming import EMBEDDINGS
 from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 

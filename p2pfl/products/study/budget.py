@@ -14,13 +14,13 @@ from p2pfl.config import DeviceConfig, PrivacyConfig
 from p2pfl.core.privacy.budget import NO_HASHES, Budget, Hashes, SharedNoise
 from p2pfl.core.privacy.privacy import round_up
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.budget_file import Spending, check_overlaps, spending, spendings
 from p2pfl.learning.data.data import fingerprints
 from p2pfl.products.study.dry_check import Fit, dry_embedders
 from p2pfl.products.study.study import Study
 from p2pfl.products.tables.model.site import Site
 from p2pfl.products.tables.sums.arguments import Train
 from p2pfl.products.tables.sums.private_descent import Noise
+from p2pfl.storage.budget_file import Spending, check_overlaps, spending, spendings
 from p2pfl.support.units import list_text
 
 _SPENT_SHARE = 0.99

@@ -20,8 +20,6 @@ from p2pfl.build.preparation import check_options
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import Access, Invitation
-from p2pfl.lan.storage.identity import LOCK, check_usable, is_in_use
-from p2pfl.lan.storage.protection import foresee
 from p2pfl.node import check_config
 from p2pfl.products.roster.study_site import StudySite, StudyTerms
 from p2pfl.products.study import approval
@@ -39,6 +37,8 @@ from p2pfl.products.study.settings import (
 from p2pfl.products.study.study import Study, parse_study
 from p2pfl.products.tables.roles.training import mark_of
 from p2pfl.products.tables.sums.listed import is_affordable
+from p2pfl.storage.identity import LOCK, check_usable, is_in_use
+from p2pfl.storage.protection import foresee
 
 
 @dataclass(frozen=True)

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.lan.storage.identity import default_path
 from p2pfl.products.study.inviting import read_invitation
 from p2pfl.products.study.study import Study
+from p2pfl.storage.identity import default_path
 from p2pfl.support.atomic_write import atomic_write
 
 log = logging.getLogger(__name__)

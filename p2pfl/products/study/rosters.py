@@ -9,8 +9,6 @@ from pathlib import Path
 from p2pfl.build import state_path
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.identity import node_of
-from p2pfl.lan.storage.protection import RosterStart
 from p2pfl.products.roster.file import read_roster
 from p2pfl.products.roster.ledger import own_ledger, user_ledgers
 from p2pfl.products.roster.questions_folder import QuestionsFolder
@@ -21,6 +19,8 @@ from p2pfl.products.study.study import Study
 from p2pfl.products.sums.rules.accounts import Accounts
 from p2pfl.products.sums.rules.question import Roster
 from p2pfl.products.tables.model.holdout import row_hashes
+from p2pfl.storage.identity import node_of
+from p2pfl.storage.protection import RosterStart
 from p2pfl.support.units import and_list
 
 

@@ -6,7 +6,7 @@ The sizes are lower bounds, so that no run is refused that would have fitted.
 from __future__ import annotations
 
 from p2pfl.errors import ConfigError
-from p2pfl.lan.device import memory
+from p2pfl.machine.device import memory
 from p2pfl.scenario.engine.churn import initially_absent
 from p2pfl.scenario.spec import Scenario
 from p2pfl.support.units import size_text

@@ -36,10 +36,10 @@ from p2pfl.core.events import (
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.topology import Rule
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.journal import TABLES, read
 from p2pfl.ports import MODEL, State, with_prefix
 from p2pfl.scenario.replay import EventLog
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats
+from p2pfl.storage.journal import TABLES, read
 
 E = TypeVar("E", bound=Event)
 

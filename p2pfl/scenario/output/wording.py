@@ -10,13 +10,13 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from p2pfl.core.topology import EDGES
-from p2pfl.lan.topology_files import is_topology_file
 from p2pfl.scenario.checks import baseline_series, figures
 from p2pfl.scenario.spec import MODELLED, Bound, Scenario
 from p2pfl.scenario.spec.measures import BASELINES, METRIC, Measure
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text, size_text
+from p2pfl.topology_files import is_topology_file
 
 _TITLES = {
     "up": "nodes up",

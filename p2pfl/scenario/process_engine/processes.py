@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pfl.errors import NetworkError
-from p2pfl.lan.storage.identity import JOURNAL
 from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.storage.identity import JOURNAL
 from p2pfl.support.system import SignalName, replace_file, send_signal
 
 STOPPING_S = 3.0

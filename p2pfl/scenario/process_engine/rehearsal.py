@@ -19,10 +19,10 @@ from typing import Any
 
 from p2pfl.build import Prepared
 from p2pfl.errors import ConfigError, ProgramError
-from p2pfl.lan.worker import background
 from p2pfl.learning.task.modules import late_imports
 from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.loop.background.runtime import RUNTIME, Attend, Runner, Runtime, ThreadRunner
+from p2pfl.machine.worker import background
 from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Evaluation

@@ -33,7 +33,6 @@ from p2pfl.config import StopConfig
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.topology import Rule
 from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.lan.storage.kept_models import choose_model
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
@@ -66,6 +65,7 @@ from p2pfl.scenario.sim_engine.stage_sim import conditions
 from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Conditions, Link
+from p2pfl.storage.kept_models import choose_model
 
 log = logging.getLogger(__name__)
 

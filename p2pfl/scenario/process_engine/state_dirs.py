@@ -8,11 +8,11 @@ from itertools import chain, count
 from pathlib import Path
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.lan.storage.identity import node_key
-from p2pfl.lan.storage.kept_models import choose_model, list_models
 from p2pfl.ports import State
 from p2pfl.scenario.engine.observe import named_arrays
 from p2pfl.scenario.spec.selectors import ByName
+from p2pfl.storage.identity import node_key
+from p2pfl.storage.kept_models import choose_model, list_models
 
 
 def unused_folder(folder: Path) -> Path:

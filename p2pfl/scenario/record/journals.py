@@ -15,10 +15,10 @@ from typing import Literal, TypeAlias, TypeVar
 
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Outcome, Started, Stopped
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.identity import IDENTITY, JOURNAL
-from p2pfl.lan.storage.journal import CALM_S, EAGER_S
 from p2pfl.scenario.engine.observe import journal_entries
 from p2pfl.scenario.record.numbers import durations, median
+from p2pfl.storage.identity import IDENTITY, JOURNAL
+from p2pfl.storage.journal import CALM_S, EAGER_S
 from p2pfl.support.files import read_bounded
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text

@@ -22,7 +22,6 @@ from typing import Any, TextIO
 
 from p2pfl.build import Prepared
 from p2pfl.errors import ConfigError
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.loop.background.runtime import RUNTIME, Attend, Runner
 from p2pfl.loop.background.simulated import runtime_of
@@ -45,6 +44,7 @@ from p2pfl.sim.host import Host, Presence
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.threads import Turns
 from p2pfl.sim.world import World
+from p2pfl.storage.budget_file import BudgetFile
 
 
 @dataclass(slots=True, eq=False)

@@ -11,7 +11,7 @@ import numpy as np
 
 from p2pfl.core.topology import edges
 from p2pfl.errors import ConfigError
-from p2pfl.lan.topology_files import has_weights, simple_graph, vertex_name
+from p2pfl.topology_files import has_weights, simple_graph, vertex_name
 
 if TYPE_CHECKING:
     import networkx as nx

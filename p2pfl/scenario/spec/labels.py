@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 
 from p2pfl.core.topology import EDGES
 from p2pfl.errors import ConfigError
-from p2pfl.lan.topology_files import is_topology_file, load_labels, load_rule
 from p2pfl.scenario.spec.selectors import NameIndex, is_reserved, names, unpadded
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
+from p2pfl.topology_files import is_topology_file, load_labels, load_rule
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,7 +14,7 @@ from p2pfl.lan.credentials import invitation
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.transport.http import HttpTransport
-from p2pfl.lan.worker import background
+from p2pfl.machine.worker import background
 from tests.lan.names import resolve_only
 from tests.lan.transport.test_http import come_true
 

@@ -23,7 +23,7 @@ from p2pfl.lan.discovery import zeroconf_internals
 from p2pfl.lan.discovery.announcement import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.lan.discovery.mdns import Mdns, _shared_last, browse
 from p2pfl.lan.interfaces import Interface, Verdict
-from p2pfl.lan.worker import background
+from p2pfl.machine.worker import background
 from p2pfl.ports import PeerAnnouncement
 from tests.lan.transport.test_http import come_true
 

@@ -7,9 +7,9 @@ import pytest
 
 import p2pfl
 from p2pfl.core.parameters.halves import Halves
-from p2pfl.lan.storage.checkpoint_file import newest
 from p2pfl.learning.slow_device import SlowDevice
 from p2pfl.ports import OPTIMIZER, with_prefix
+from p2pfl.storage.checkpoint_file import newest
 
 TASK = """
 import torch

@@ -18,13 +18,13 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 from p2pfl.core.wire import layout_diff
 from p2pfl.errors import ConfigError, LearnerError, TaskError
-from p2pfl.lan.storage.checkpoint_file import Checkpoints
 from p2pfl.learning.data.loader import Loader
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.pytorch.device import Device, find_device, seeded
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.ports import Checkpoint
+from p2pfl.storage.checkpoint_file import Checkpoints
 from tests.learning.test_learner import OPTIMIZERS, data, perceptron
 
 X, Y = map(torch.tensor, data())

@@ -10,9 +10,9 @@ from torch.nn.functional import cross_entropy
 
 import p2pfl
 from p2pfl.errors import LearnerError
-from p2pfl.lan.storage.export import export
 from p2pfl.learning.pytorch.moments import Moments
 from p2pfl.learning.pytorch.weights import ModuleWeights
+from p2pfl.storage.export import export
 from tests.learning.pytorch.test_learner import X, Y, learner
 
 LOCAL = {"bind": "127.0.0.1", "mdns": False, "quiet": True}

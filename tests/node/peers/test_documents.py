@@ -12,9 +12,9 @@ from p2pfl.core.replication.documents import LIFETIME_S, RETIRED, Document, Docu
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import DOCUMENT_BYTES_MAX, DOCUMENTS_MAX, Piece, Sync
 from p2pfl.errors import ConfigError, PeerUnreachable
-from p2pfl.lan.storage.documents_file import DOCUMENTS, load_documents, save_documents
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.ports import PeerAnnouncement
+from p2pfl.storage.documents_file import DOCUMENTS, load_documents, save_documents
 from tests.node.swarm import TARGET, ManualDiscovery, Quadratic, TransportProxy, virtual
 
 LARGE = np.random.default_rng(0).bytes(200_000)

@@ -12,7 +12,7 @@ import pytest
 from yarl import URL
 
 from p2pfl.lan.credentials.invitation import STUDY_FILE_BYTES_MAX
-from p2pfl.lan.worker import background
+from p2pfl.machine.worker import background
 from p2pfl.products.join_page import participation
 from p2pfl.products.join_page.one_instance import Instance
 from p2pfl.products.join_page.server import JoinPage

@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from p2pfl.build import config_from_options, prepare, run_node
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.lan.storage.identity import node_key
 from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.spec.spec_file import spec_text
+from p2pfl.storage.identity import node_key
 from tests.products.tables.made_up import patients, site, write
 
 NAMES = ("north", "south", "east")

@@ -14,11 +14,11 @@ import pytest
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy import privacy
 from p2pfl.errors import StateError
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.products.roster.ledger import LedgerFiles
 from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.products.sums.rules.accounts import Accounts
 from p2pfl.products.sums.rules.question import Plan, Question
+from p2pfl.storage.budget_file import BudgetFile
 from p2pfl.support import atomic_write
 from tests.products.sums.rules.sites import SIGMA, Sites, plan_of
 

@@ -12,10 +12,10 @@ import pytest
 
 from p2pfl.build import run_node
 from p2pfl.errors import P2pflError
-from p2pfl.lan.storage import kept_models
-from p2pfl.lan.storage.kept_models import list_models
 from p2pfl.products.study.approval import read_approval
 from p2pfl.products.tables.task.resuming import earlier_history, earlier_memory
+from p2pfl.storage import kept_models
+from p2pfl.storage.kept_models import list_models
 from tests.cli.commands import output, p2pfl, refusal
 from tests.products.roster.clinics import until
 from tests.products.study.studies import checked, invitation_to

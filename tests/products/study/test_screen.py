@@ -18,13 +18,13 @@ from p2pfl.cli.join import _write_report, join
 from p2pfl.cli.node import _with_next_step
 from p2pfl.cli.options import PARTIAL
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.storage.state_files import FINISH_REQUEST
 from p2pfl.products.join_page.results import result_of_training
 from p2pfl.products.tables.analytics.findings import Findings
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.report.content import make_report
 from p2pfl.report.page import alerts, render
 from p2pfl.saved_models import read_model
+from p2pfl.storage.state_files import FINISH_REQUEST
 from tests.products.roster.clinics import until
 from tests.products.study.studies import COLUMNS, LOOPBACK, RANGES, checked, invitation_to, said
 from tests.products.tables.made_up import patients, write

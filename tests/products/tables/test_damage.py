@@ -3,10 +3,10 @@
 import pytest
 
 from p2pfl.config import TableConfig
-from p2pfl.lan.storage.identity import LOCK
 from p2pfl.products.tables.spec.published import SUMMARY
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.products.tables.task.resuming import with_earlier_options
+from p2pfl.storage.identity import LOCK
 from tests.products.tables.made_up import patients, write
 from tests.products.tables.test_nodes import STATE, train
 

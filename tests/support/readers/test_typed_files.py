@@ -9,9 +9,9 @@ from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.certificates import Credentials, read_pem
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
-from p2pfl.lan.topology_files import load_rule
 from p2pfl.scenario.engine.traces import read_changes, read_step_times
 from p2pfl.support.toml import parse_toml
+from p2pfl.topology_files import load_rule
 
 KEY = SwarmKey(bytes(range(16)))
 INVITATION = Invitation("heart", "ab" * 8, 100, KEY, None, ("127.0.0.1:7000",))

@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 from p2pfl.core.privacy.budget import Rows
 from p2pfl.core.privacy.privacy import sigma_for
 from p2pfl.errors import LearnerError, WireError
-from p2pfl.lan.storage.budget_file import BudgetFile
 from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.products.tables.analytics.findings import Noised
 from p2pfl.products.tables.columns.table import Column
@@ -31,6 +30,7 @@ from p2pfl.products.tables.kinds.protocol import ColumnSpec
 from p2pfl.products.tables.model.site import Examples
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.spec.summary import Summary
+from p2pfl.storage.budget_file import BudgetFile
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_bounded
 from p2pfl.support.records import Record

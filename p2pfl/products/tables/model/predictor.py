@@ -17,8 +17,6 @@ from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.errors import ConfigError, StateError, TaskError
-from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.ports import unpack_json
 from p2pfl.products.tables.cells.editions import EDITION, OF_0_4
 from p2pfl.products.tables.cells.embedders import Embedders
@@ -34,6 +32,8 @@ from p2pfl.products.tables.reading.reading import read_for_prediction, read_tabl
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.spec.spec_file import spec_of_model
 from p2pfl.saved_models import read_model
+from p2pfl.storage import state_files
+from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)

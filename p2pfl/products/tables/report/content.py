@@ -12,7 +12,6 @@ from typing import TypeVar
 
 import numpy as np
 
-from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.products.media import HASHED
 from p2pfl.products.tables.columns.table import level_key, name_key
 from p2pfl.products.tables.model.figures.measuring import THRESHOLDS
@@ -38,6 +37,7 @@ from p2pfl.report.pooling import (
     with_own_test,
 )
 from p2pfl.report.sites import Site, by_test_set
+from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
 

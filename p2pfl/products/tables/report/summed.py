@@ -11,8 +11,6 @@ from p2pfl.core.parameters import Layout
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import group_digits
-from p2pfl.lan.storage.model_file import SavedModel
-from p2pfl.lan.storage.provenance_text import MODEL_ID, time_text
 from p2pfl.product_loader import SPEC_FACT, SUMS_FACT
 from p2pfl.products.tables.report.content import TableModel
 from p2pfl.products.tables.sums.trained import NoisedScore, Scores, Training, covering_id
@@ -25,6 +23,8 @@ from p2pfl.report.pooling import Overall
 from p2pfl.report.sites import Site
 from p2pfl.report.verification import Verification
 from p2pfl.report.wording import Alert
+from p2pfl.storage.model_file import SavedModel
+from p2pfl.storage.provenance_text import MODEL_ID, time_text
 from p2pfl.support.units import count_text
 
 _NAMES_MAX = 40

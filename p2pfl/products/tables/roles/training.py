@@ -14,8 +14,6 @@ from blake3 import blake3
 from p2pfl.build.next_run import DataMark
 from p2pfl.build.role import Job, Role
 from p2pfl.config import DeviceConfig
-from p2pfl.lan.storage.budget_file import BudgetFile
-from p2pfl.lan.storage.documents_file import load_documents
 from p2pfl.learning.partition import Shard
 from p2pfl.learning.task import Task
 from p2pfl.node import Node
@@ -26,6 +24,8 @@ from p2pfl.products.tables.model.holdout import row_hashes
 from p2pfl.products.tables.task import resuming
 from p2pfl.products.tables.task.scaled_task import ScaledTask
 from p2pfl.products.tables.task.task import TableTask
+from p2pfl.storage.budget_file import BudgetFile
+from p2pfl.storage.documents_file import load_documents
 
 log = logging.getLogger(__name__)
 

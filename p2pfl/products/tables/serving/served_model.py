@@ -16,14 +16,14 @@ from pathlib import Path
 
 from p2pfl.config import TableConfig
 from p2pfl.errors import P2pflError
-from p2pfl.lan.storage.checkpoint_file import MODELS
-from p2pfl.lan.storage.identity import JOURNAL, QUESTIONS
-from p2pfl.lan.storage.model_file import SavedModel
-from p2pfl.lan.storage.provenance_text import MODEL_ID
 from p2pfl.products.tables.cells.embedders import Embedders
 from p2pfl.products.tables.model.network import Network
 from p2pfl.products.tables.model.predictor import Predictor, predictor_of
 from p2pfl.saved_models import read_model
+from p2pfl.storage.checkpoint_file import MODELS
+from p2pfl.storage.identity import JOURNAL, QUESTIONS
+from p2pfl.storage.model_file import SavedModel
+from p2pfl.storage.provenance_text import MODEL_ID
 
 log = logging.getLogger(__name__)
 

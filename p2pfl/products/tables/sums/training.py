@@ -17,8 +17,6 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.privacy import epsilon, round_up
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import SumError
-from p2pfl.lan.storage import privacy_mark
-from p2pfl.lan.storage.provenance_text import MODEL_ID
 from p2pfl.product_loader import SUMS_FACT
 from p2pfl.products.sums.rules.question import EDITION, SITES_MIN, Roster, Summing
 from p2pfl.products.tables.columns.table import Numbers, Table
@@ -32,6 +30,8 @@ from p2pfl.products.tables.sums.private_descent import Noise, descend_privately
 from p2pfl.products.tables.sums.scoring import exact_scores, noised_score
 from p2pfl.products.tables.sums.totals import Scale, require_room, require_sites, summed, too_large
 from p2pfl.products.tables.sums.trained import ID_DIGITS, Privacy, Training, covering_id
+from p2pfl.storage import privacy_mark
+from p2pfl.storage.provenance_text import MODEL_ID
 from p2pfl.support.records import CELL_ROWS
 
 EXACT_STEPS = 100

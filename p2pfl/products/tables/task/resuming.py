@@ -19,11 +19,6 @@ from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
 from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.errors import StateError, WireError
-from p2pfl.lan.storage import state_files
-from p2pfl.lan.storage.checkpoint_file import CheckpointFile, newest
-from p2pfl.lan.storage.documents_file import load_documents
-from p2pfl.lan.storage.garbled_keys import ungarbled
-from p2pfl.lan.storage.identity import is_in_use, node_of
 from p2pfl.ports import StoredModel, unpack_json
 from p2pfl.product_loader import SUMMARY, is_folder
 from p2pfl.products.media import at_commit_of
@@ -39,6 +34,11 @@ from p2pfl.products.tables.spec.agreement import misfit
 from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.products.tables.spec.summary import Summary
+from p2pfl.storage import state_files
+from p2pfl.storage.checkpoint_file import CheckpointFile, newest
+from p2pfl.storage.documents_file import load_documents
+from p2pfl.storage.garbled_keys import ungarbled
+from p2pfl.storage.identity import is_in_use, node_of
 from p2pfl.support import shell
 from p2pfl.support.text import one_line
 

@@ -10,8 +10,6 @@ import pytest
 
 import p2pfl
 from p2pfl.errors import StateError
-from p2pfl.lan.storage import checkpoint_file
-from p2pfl.lan.storage.model_file import SavedModel
 from p2pfl.products.roster.questions_folder import summed_model
 from p2pfl.products.tables.serving.served_model import ModelSource
 from p2pfl.products.tables.sums.arguments import Regress, Stats, Train
@@ -19,6 +17,8 @@ from p2pfl.products.tables.sums.planner import check
 from p2pfl.report.content import make_report
 from p2pfl.report.page import render
 from p2pfl.saved_models import read_model
+from p2pfl.storage import checkpoint_file
+from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.text import json_text
 from tests.products.tables.sums.hospitals import COST, ILL, answer, patients, sites, spec_of, tables
 
