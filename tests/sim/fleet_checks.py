@@ -349,8 +349,7 @@ class Checks:
 
     def _check_spec(self, host, known):
         kinds = self._kinds
-        older = [kinds.of[place] for place in kinds.older]
-        if kinds.of[host.place] != TABLE or TABLE in older:  # by docs/tables.md, it then stays
+        if kinds.of[host.place] != TABLE:
             return
         for place in devices_in_spec(host.node):
             rulings = [self._rulings.get(("denied", node)) for node in self._ids[place]]

@@ -116,9 +116,7 @@ class Fleet:
     def _node(self, *, node_id, **arguments):
         host = next(one for one in self.world.hosts if one.disk.node == node_id)
         with outside():
-            node = module(self.kinds.package(host), "node").Node(node_id=node_id, **arguments)
-        node.is_restoring = False  # today's `run_following` also reads it at the last release
-        return node
+            return module(self.kinds.package(host), "node").Node(node_id=node_id, **arguments)
 
     @property
     def now(self):
@@ -335,13 +333,10 @@ class Fleet:
             return await command(host.node, word, is_study=False)
         while True:
             node = host.node
-            if host.place in self.kinds.older:  # it would lose the request
-                node.is_restoring = True
             asking = self.world.loop.create_task(command(node, word, is_study=False))
             while host.node is node and not asking.done():
                 await asyncio.wait([asking], timeout=LOOK_EVERY_S)
             if not asking.cancel():
-                node.is_restoring = False
                 return asking.result()
 
     async def allow(self):

@@ -15,14 +15,23 @@ from functools import cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 
-COMMIT = "d3b12305"
-"""Release 0.16.0."""
+COMMIT = "9b450e07"
+"""Release 0.17.0."""
 TODAY, LAST = "p2pfl", "p2pfl_last"
 _SHARED = re.compile(
-    r"(compat|config|errors|ports|support|lan|learning|dashboard|sim"
+    r"(config|errors|ports|support|lan|learning|dashboard|sim"
     r"|core\.(codecs|cycle\.cues|events|exchange\.mixing|parameters|wire)"
     r"|core\.results\.(?!origin|restoring)\w+)(\.|$)"
 )
+_MOVED = {
+    "p2pfl.lan.storage": "p2pfl.storage",
+    "p2pfl.lan.topology_files": "p2pfl.topology_files",
+    "p2pfl.lan.device": "p2pfl.machine.device",
+    "p2pfl.lan.worker": "p2pfl.machine.worker",
+    "p2pfl.lan import device": "p2pfl.machine import device",
+    "_imports.install()": "",  # its import hook would change today's modules
+}
+"""What to replace in its sources, so that they find the shared modules where those are today."""
 
 
 @cache
@@ -50,8 +59,8 @@ def module(package, name):
 
 def commands(package, name):
     """Return the module of the commands of "retiring" or "restoring"."""
-    of_today = {"retiring": "fleet.member_commands", "restoring": "fleet.restore_command"}
-    return module(package, of_today[name] if package == TODAY else f"build.{name}")
+    homes = {"retiring": "fleet.member_commands", "restoring": "fleet.restore_command"}
+    return module(package, homes[name])
 
 
 class _Importer:
@@ -77,6 +86,8 @@ class _Importer:
             sys.modules[made.__name__] = module(TODAY, inner)
             return
         source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
+        for old, new in _MOVED.items():
+            source = source.replace(old, new)
         exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
         if inner == "core.results.origin":  # its rules are its own, but a checkpoint holds this
             made.Origin = module(TODAY, inner).Origin
