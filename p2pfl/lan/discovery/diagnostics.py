@@ -31,11 +31,17 @@ from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials, format_utc
 from p2pfl.lan.discovery import site_diagnostics
 from p2pfl.lan.discovery.announcement import incompatibility, is_keyed, keyed_name
+from p2pfl.lan.discovery.link_diagnostics import with_second_look
 from p2pfl.lan.discovery.mdns import browse, open_responder
 from p2pfl.lan.discovery.system_advice import advice
 from p2pfl.lan.interfaces import Interface, Verdict, multicast_addresses, scoped, survey, usable
 from p2pfl.lan.transport import status_request
-from p2pfl.lan.transport.status_request import OUTCOME_TEXTS, StatusReply, request_statuses
+from p2pfl.lan.transport.status_request import (
+    LOSSY_FIX,
+    OUTCOME_TEXTS,
+    StatusReply,
+    request_statuses,
+)
 from p2pfl.node.member_status import OUTBOUND_ONLY
 from p2pfl.node.peers.trust import REVOKED
 from p2pfl.ports import PeerAnnouncement
@@ -133,6 +139,8 @@ other version | wrong | peer | {who}: {why}
 other model | wrong | peer | {who}: {why}
     → give both nodes the same TASK, its model must be equal
 answers | ok | {topic} | {who} answers at {where}
+late | info | {topic} | {who} answers at {where}, but only when it is asked again
+    → {lossy}
 
 denied | wrong | {topic} | {why}
     → ask whoever runs the swarm; a revoked device needs a new id and a new certificate
@@ -145,6 +153,8 @@ foreign | wrong | {topic} | {why}
     → give both devices the same key; `p2pfl key show` tells whether they have it
 proxy | wrong | {topic} | {why}
     → correct that, or list the host in NO_PROXY if it can be reached without the proxy
+lossy | wrong | {topic} | {why}
+    → {lossy}
 cut | wrong | {topic} | {why}
     → large packets are lost on the way (a VPN, a mesh, jumbo frames): lower the MTU of one of the
     two devices, as in {system.lower_mtu}
@@ -190,7 +200,7 @@ def _finding(check: str, *, port: int = 0, **facts: object) -> Finding:
     topic, verdict, text, fix = _TABLE[check]
     system = advice(port)
     at_peer = f"on {system.name}: {system.allow_port}; on other systems, ask `p2pfl doctor` there"
-    facts |= {"port": port, "system": system, "allow": at_peer, "key": _KEY}
+    facts |= {"port": port, "system": system, "allow": at_peer, "key": _KEY, "lossy": LOSSY_FIX}
     return Finding(topic.format(**facts), verdict, text.format(**facts), fix.format(**facts))
 
 
@@ -234,7 +244,7 @@ async def diagnose(
     credentials: Credentials | None = None,
     peers: Sequence[str] = (),
 ) -> list[Finding]:
-    """Run all checks; takes slightly longer than `seconds`.
+    """Run all checks; takes slightly longer than `seconds`, unless a peer does not answer.
 
     Args:
         interfaces: the values of `--interface`; empty selects the defaults.
@@ -485,12 +495,10 @@ async def peer_findings(
     replies = await request_statuses(
         [a for peer in same_swarm for a in peer.addresses], credentials
     )
-    replies = [
-        replace(a, outcome="cut")
-        if a.outcome == "silent" and await _small_reply_arrives(a.address)
-        else a
-        for a in replies
-    ]
+    heard = {reply.text("node") for reply in replies if reply.outcome == "node"}
+    unheard = {a for peer in same_swarm if peer.node not in heard for a in peer.addresses}
+    again = await with_second_look([a for a in replies if a.address in unheard], credentials)
+    replies = [a for a in replies if a.address not in unheard] + again
     for peer in others:
         who = _label(peer)
         if peer not in same_swarm:
@@ -541,27 +549,14 @@ def reachability_finding(
     tried = "; ".join(f"{a.address} {OUTCOME_TEXTS[a.outcome]}" for a in own if a not in good)
     if good:
         where = ", ".join(a.address for a in good) + f" ({tried})" * bool(tried)
-        return _finding("answers", topic=topic, who=_label(peer), where=where)
+        check = "late" if all(a.is_late for a in good) else "answers"
+        return _finding(check, topic=topic, who=_label(peer), where=where)
     why = f"{_label(peer)} is visible by mDNS, but cannot be reached: {tried}"
     if peer.node is None:
         why = f"no node answers at that port: {tried}"
     outcomes = {"stranger" if a.outcome == "node" else a.outcome for a in own}
     check = next(check for check in _TABLE if check in outcomes)
     return _finding(check, topic=topic, why=why, port=parse(peer.addresses[0])[1])
-
-
-async def _small_reply_arrives(address: str) -> bool:
-    """Whether a single-packet response arrives, which points to the MTU; needs no key."""
-    try:
-        async with asyncio.timeout(status_request.STATUS_S):
-            reader, writer = await asyncio.open_connection(*parse(address))
-            try:
-                writer.write(f"GET /v1/ HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
-                return bool(await reader.read(1))
-            finally:
-                writer.close()
-    except (OSError, TimeoutError):
-        return False
 
 
 def _label(peer: PeerAnnouncement) -> str:

@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.discovery.link_diagnostics import with_second_look
 from p2pfl.lan.interfaces import Interface
 from p2pfl.lan.transport.forward_proxy import ForwardProxy
 from p2pfl.lan.transport.status_request import StatusReply, request_statuses
@@ -98,13 +99,16 @@ async def peer_checks(
         has_members: this device's node has joined already.
     """
     replies = await request_statuses(addresses, credentials, _FAR_S) if addresses else []
+    if not (has_members or any(reply.outcome == "node" for reply in replies)):
+        replies = await with_second_look(replies, credentials)
     has_joined = has_members or any(reply.outcome == "node" for reply in replies)
     checks: list[Check] = []
     for reply in replies:
         facts = {"topic": "peer", "why": reply, "port": parse(reply.address)[1]}
         if reply.outcome == "node":
             who = f"'{reply.text('name')}' (node {str(reply.text('node'))[:8]})"
-            checks.append(("answers", {"topic": "peer", "who": who, "where": reply.address}))
+            check = "late" if reply.is_late else "answers"
+            checks.append((check, {"topic": "peer", "who": who, "where": reply.address}))
         elif has_joined and reply.outcome != "denied":
             checks.append(("spare", facts))
         else:

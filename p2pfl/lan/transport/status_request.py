@@ -27,6 +27,7 @@ Outcome: TypeAlias = Literal[
     "clock",
     "keyed",
     "foreign",
+    "lossy",
     "cut",
     "large",
     "silent",
@@ -45,6 +46,7 @@ OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "clock": "has a certificate that is not valid by this device's clock",
     "keyed": "requires its swarm's key",
     "foreign": "answers, but not with this swarm's key",
+    "lossy": "answers only in part, or now and then",
     "cut": "sends small answers only, large ones do not arrive",
     "large": "answers, but with a status that is too large to read",
     "silent": "does not answer in time",
@@ -54,7 +56,13 @@ OUTCOME_TEXTS: Mapping[Outcome, str] = {
     "proxy": "is not reached through the proxy",
 }
 """Describes each outcome, as a phrase that follows the address."""
+LOSSY_FIX = (
+    "the link loses packets or is slow, or that device is overloaded: `ping` shows the loss; "
+    "use a cable, or move nearer to the access point"
+)
 
+_PACKET_BYTES = 1500
+"""Ethernet's MTU. If more of a body has arrived, then large packets do get through."""
 _DECLINED = b"with a key: start yours"
 """Part of the message with which a node that has a key rejects plain HTTP, in 0.1 too."""
 _STATUS_BEGINS = b'{"name":'
@@ -71,12 +79,14 @@ class StatusReply:
         outcome: "node" on success, otherwise the kind of failure.
         status: the decoded status; empty on failure.
         detail: the error or unexpected response.
+        is_late: an earlier request to this address has timed out.
     """
 
     address: str
     outcome: Outcome
     status: Mapping[str, Any] = field(default_factory=dict)
     detail: str = ""
+    is_late: bool = False
 
     def __str__(self) -> str:
         """Describe the failure, beginning with the address."""
@@ -89,6 +99,8 @@ class StatusReply:
         """What to do about an address that was expected to be a node's."""
         if self.outcome == "large":
             return "upgrade that node, or let its task give fewer metrics"
+        if self.outcome == "lossy":
+            return LOSSY_FIX
         return "start a node there, or give the address that it prints"
 
     def text(self, key: str) -> str | None:
@@ -149,14 +161,16 @@ async def request_statuses(
 
 
 async def _request_status(client: aiohttp.ClientSession, scheme: str, address: str) -> StatusReply:
-    body = b""
+    body, content = b"", None
     try:
         url = f"{scheme}://{address}/v1/status"
         async with client.get(url, allow_redirects=False) as response:
+            content = response.content
             body = await read_body(response)
         status = json.loads(body) if response.status == 200 else None
     except TimeoutError:
-        return StatusReply(address, "silent")
+        has_begun = content is not None and content.total_bytes > _PACKET_BYTES
+        return StatusReply(address, "lossy" if has_begun else "silent")
     except ProxyError as error:
         return StatusReply(address, "proxy", detail=str(error))
     except aiohttp.ClientConnectorError as error:

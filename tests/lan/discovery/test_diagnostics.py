@@ -14,6 +14,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from p2pfl.cli.resolve import _with_own_addresses
+from p2pfl.lan.discovery import link_diagnostics
 from p2pfl.lan.discovery.diagnostics import (
     Finding,
     _runs_here,
@@ -220,7 +221,9 @@ async def test_a_visible_peer_that_refuses_is_wrong_and_the_firewall_is_named() 
 async def test_a_silent_peer_is_distinguished_from_a_small_mtu(
     has_small_mtu: bool, fix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(status_request, "STATUS_S", 0.2)
+    monkeypatch.setattr(link_diagnostics, "PATIENT_S", 0.2)
+    monkeypatch.setattr(link_diagnostics, "SPREAD_S", 0.0)
+    monkeypatch.setattr(link_diagnostics, "STATUS_S", 60.0 if has_small_mtu else 0.2)
 
     writers = []
 
