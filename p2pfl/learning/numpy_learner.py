@@ -31,12 +31,12 @@ from p2pfl.learning.metrics import Scores
 from p2pfl.learning.outputs import (
     VALUES_MAX,
     Shape,
+    check_outputs,
     generated,
     generated_weights,
     outputs_setting,
     saved_settings,
     settings_entry,
-    warn_of_other_outputs,
     with_generic_sizes,
 )
 from p2pfl.learning.validation import Arrays, checked_update, labelled
@@ -393,7 +393,7 @@ class NumpyLearner(Learner):
 
     def restore(self, state: State) -> None:
         """Continue from a saved `state`."""
-        warn_of_other_outputs(self.settings, saved_settings(state))
+        check_outputs(self.settings, saved_settings(state))
         if PROGRESS in state:
             self._batches.seek(unpack_json(state[PROGRESS])["order"])
 

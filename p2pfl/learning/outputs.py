@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import OUTPUTS_TOLERANCE, Kind, Setting, Settings, other_outputs
-from p2pfl.errors import P2pflError
+from p2pfl.errors import P2pflError, StateError
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import State
 
@@ -145,12 +145,16 @@ def saved_settings(state: State) -> Settings:
     return Settings.decode(state[SETTINGS].tobytes()) if SETTINGS in state else Settings()
 
 
-def warn_of_other_outputs(settings: Settings, saved: Settings) -> None:
-    """Warn if a checkpoint's weights were trained in a model that computes something else."""
+def check_outputs(settings: Settings, saved: Settings) -> None:
+    """Refuse a checkpoint whose weights were trained in a model that computes something else.
+
+    Raises:
+        StateError: the two models give other outputs from equal weights.
+    """
     for now, before in settings.differences(saved):
         if now.kind is Kind.OUTPUTS:
-            log.warning(
-                "the model has changed since the checkpoint: it gives %s; training goes on from "
-                "the saved weights, unless you give another state directory",
-                other_outputs(now, before, "now {}, before {}"),
+            raise StateError(
+                "the model has changed since the checkpoint: it gives "
+                f"{other_outputs(now, before, 'now {}, before {}')}; undo that change to "
+                "continue, or give another state directory to begin anew"
             )

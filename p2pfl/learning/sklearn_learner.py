@@ -28,13 +28,13 @@ from p2pfl.learning.metrics import Scores
 from p2pfl.learning.numpy_learner import EVALUATION_ROWS, cross_entropy
 from p2pfl.learning.outputs import (
     ROWS,
+    check_outputs,
     generated,
     generated_weights,
     outputs_setting,
     repeatable,
     saved_settings,
     settings_entry,
-    warn_of_other_outputs,
 )
 from p2pfl.learning.validation import Arrays, checked_update, labelled
 from p2pfl.ports import (
@@ -181,7 +181,7 @@ class SklearnLearner(Learner):
 
     def restore(self, state: State) -> None:
         """Continue from a saved `state`."""
-        warn_of_other_outputs(self.settings, saved_settings(state))
+        check_outputs(self.settings, saved_settings(state))
         if PROGRESS not in state:
             return
         progress, moments = unpack_json(state[PROGRESS]), self._moments()

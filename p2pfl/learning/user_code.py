@@ -7,7 +7,6 @@ shuts it down cleanly.
 from __future__ import annotations
 
 import ast
-import logging
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -18,8 +17,6 @@ from p2pfl.errors import P2pflError, TaskError, lack_of_memory
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task_type import Task
 from p2pfl.ports import Learner, Wrapper
-
-log = logging.getLogger(__name__)
 
 _EXTRAS = {"torch": "torch", "sklearn": "all", "mlxtend": "all"}
 _OF_BUILT_IN_LEARNERS = (
@@ -112,10 +109,15 @@ def unreceived(task: Task, given: Mapping[str, object]) -> list[str]:
     return [text] if lost else []
 
 
-def warn_if_all_shared(shared: Callable[[str], bool] | None, names: Collection[str]) -> None:
-    """Warn of a `shared` that keeps nothing local, as when it looks for a word that no name has."""
+def check_shared(shared: Callable[[str], bool] | None, names: Collection[str]) -> None:
+    """Refuse a `shared` that keeps nothing local, as when it looks for a word that no name has.
+
+    Raises:
+        TaskError: all values would be sent, though the user meant to keep some.
+    """
     if shared is not None and all(map(shared, names)):
-        log.warning(
-            "shared() excludes nothing, so all trained values are sent; it gets names such as %s",
-            ", ".join(f"'{name}'" for name in list(names)[:4]),
+        examples = ", ".join(f"'{name}'" for name in list(names)[:4])
+        raise TaskError(
+            f"shared() excludes nothing; it gets names such as {examples}. Correct it, or remove "
+            "it to send all trained values"
         )

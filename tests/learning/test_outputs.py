@@ -12,6 +12,7 @@ from torch import nn
 
 import p2pfl
 from p2pfl.core.parameters.settings import SETTINGS_MAX, Kind, Settings, compare
+from p2pfl.errors import StateError
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.outputs import generated, saved_settings
 from p2pfl.learning.pytorch.weights import ModuleWeights
@@ -91,8 +92,8 @@ def test_models_of_one_layout_that_compute_differently_do_not_mix(one, other, da
         assert verdict.text.startswith("other outputs from equal weights")
     same.restore(ours.state())
     assert not caplog.text
-    theirs.restore(ours.state())
-    assert "the model has changed since the checkpoint" in caplog.text
+    with pytest.raises(StateError, match="the model has changed since the checkpoint"):
+        theirs.restore(ours.state())
 
 
 def test_the_activations_are_named():

@@ -16,6 +16,7 @@ class Model(lightning.LightningModule):
     def __init__(self):
         super().__init__()
         self.w = torch.nn.Parameter(torch.ones(2))
+        self.register_buffer("own", torch.ones(1))
 
     def training_step(self, batch):
         return self.w.square().sum()
@@ -36,7 +37,7 @@ def fit_and_pickle(folder, options):
     """Train for two epochs, and return a copy of the trainer from each."""
     warnings.filterwarnings("ignore", module="lightning")  # advice on workers, and its deprecations
     PICKLED.clear()
-    callback = SwarmCallback("loop", shared=lambda name: True, **options)
+    callback = SwarmCallback("loop", shared=lambda name: name != "own", **options)
     quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
     trainer = lightning.Trainer(
         callbacks=[callback], max_epochs=2, default_root_dir=folder, **quiet

@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from p2pfl.errors import TaskError
 from tests.loop.programs import Loops, join, meet
 from tests.sim.sites import until
 from tests.tiers import extended_case
@@ -238,7 +239,7 @@ def test_a_buffer_that_makes_the_saved_models_differ_is_named(other, shared, is_
     assert ("input_mean" in caplog.text) == is_named
 
 
-@pytest.mark.parametrize(("word", "is_warned"), [("bn", True), ("running", False)])
-def test_a_shared_that_excludes_nothing_is_warned_of(word, is_warned, caplog):
-    Loops().together(a=Site("a", 0, wait_for=1, shared=lambda name: word not in name))
-    assert ("shared() excludes nothing" in caplog.text) == is_warned
+def test_a_shared_that_excludes_nothing_is_refused():
+    with pytest.raises(ExceptionGroup) as caught:
+        Loops().together(a=Site("a", 0, wait_for=1, shared=lambda name: "bn" not in name))
+    assert caught.group_contains(TaskError, match=r"excludes nothing; .* such as '0\.weight'")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from numbers import Integral
@@ -38,7 +39,7 @@ def revealing_names(task: Task, schema: Schema, preprocessing: Any) -> str:
             "peers see the names of columns, and those of pandas.get_dummies are values of "
             'records; write out all that may be public: columns = ["age", "drug_aspirin", ...]'
         )
-    return revealing_values((), preprocessing)
+    return _computed_name(task, schema) or revealing_values((), preprocessing)
 
 
 def revealing_values(classes: Any, preprocessing: Any) -> str:
@@ -53,21 +54,21 @@ def revealing_values(classes: Any, preprocessing: Any) -> str:
     )
 
 
-def warn_of_computed_names(task: Task, schema: Schema) -> None:
-    """Point out listed names that the task's file does not spell out; they may be the data's."""
-    if task.path is None:
-        return
-    with suppress(OSError):
-        source = task.path.read_text(encoding="utf-8", errors="replace")
-        for key, names in (("classes", schema.classes), ("columns", schema.columns)):
-            if unwritten := [name for name in names if not (name.isdigit() or name in source)]:
-                log.warning(
-                    "privacy: %s has '%s', which is not written in %s; peers see it without noise, "
-                    "so it must not come from the records",
-                    key,
-                    unwritten[0],
-                    task.name,
-                )
+def _computed_name(task: Task, schema: Schema) -> str:
+    """Why a listed name may be the data's: no Python file in the task's folder spells it out."""
+    if task.path is None or not os.path.isfile(task.path):  # a notebook has no file
+        return ""
+    source = ""
+    for file in {task.path, *task.path.parent.glob("*.py")}:
+        with suppress(OSError):
+            source += file.read_text(encoding="utf-8", errors="replace")
+    for key, names in (("classes", schema.classes), ("columns", schema.columns)):
+        if unwritten := [name for name in names if not (name.isdigit() or name in source)]:
+            return (
+                f"peers see {key} without noise, and '{unwritten[0]}' is not written in the file, "
+                f"so it may come from the records; write out all that may be public: {key} = [...]"
+            )
+    return ""
 
 
 def with_listed_columns(task: Task, given: Any, *, is_start: bool) -> Any:

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 
 from p2pfl.core.parameters.settings import SETTINGS_MAX, Kind, Setting, Settings, brief
 from p2pfl.errors import StateError
-from p2pfl.learning.outputs import SAMPLED_VALUES, projections, warn_of_other_outputs
+from p2pfl.learning.outputs import SAMPLED_VALUES, check_outputs, projections
 from p2pfl.learning.pytorch.arrays import bytes_of, is_dense
 from p2pfl.learning.pytorch.checksums import checksums
 from p2pfl.learning.pytorch.norms import STATISTICS
@@ -88,21 +88,19 @@ class ModuleSettings:
         """Check that the weights of a checkpoint mean the same in this model.
 
         Raises:
-            StateError: they were trained with other labels or options.
+            StateError: they were trained with other labels or options, or in another model.
         """
         for now, before in Settings(tuple(self._texts)).differences(saved):
             raise StateError(
                 f"the checkpoint was trained with another {now.name}: '{before.text}', now "
                 f"'{now.text}'; undo that change to continue, or give another state directory"
             )
+        check_outputs(self.current, saved)
 
     def resume(self, saved: Settings) -> None:
         """Look again after the buffers were restored; warn of a draw that has not come back."""
         self._start()
-        warn_of_other_outputs(self.current, saved)
         for now, _ in self.current.differences(saved) if saved.is_trained else ():
-            if now.kind is Kind.OUTPUTS:
-                continue
             log.warning(
                 "%s is not saved and has other values than before the restart; make it a "
                 "persistent buffer, or give it a fixed seed",

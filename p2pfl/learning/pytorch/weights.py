@@ -47,7 +47,7 @@ from p2pfl.learning.pytorch.outputs import module_outputs
 from p2pfl.learning.pytorch.settings import ModuleSettings, buffer_settings
 from p2pfl.learning.pytorch.shared_norms import SharedNorms
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
-from p2pfl.learning.user_code import warn_if_all_shared
+from p2pfl.learning.user_code import check_shared
 from p2pfl.ports import State
 from p2pfl.support.pages import page_out
 
@@ -102,7 +102,7 @@ class ModuleWeights:
         self._trained, self._measured, self._private, self._frozen = groups.values()
         if not self._trained:
             raise TaskError("shared() is False for every trained parameter; nothing would travel")
-        warn_if_all_shared(shared, self._tensors.places)
+        check_shared(shared, self._tensors.places)
         self._tensors.pin(self._trained)
         entries = [Entry(name, tuple(self[name].shape)) for name in self._trained]
         entries += [

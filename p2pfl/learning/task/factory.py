@@ -242,10 +242,6 @@ def prepare(
     if task.scaling_in_use is not None:
         facts |= task.scaling_in_use.facts()
     revealing = partial(_revealing_names, task, schema, preprocessing)
-    if task.is_private and not revealing():
-        from p2pfl.learning.private import private_data
-
-        private_data.warn_of_computed_names(task, schema)
     parts = Prepared(task, start, model, train, test, schema, facts, ids, revealing)
     # without rows nothing tells whether both functions draw one split, which must then be the same
     repeats_draws |= is_empty(train)

@@ -12,7 +12,7 @@ from copy import copy
 
 import numpy as np
 
-from p2pfl.errors import TaskError
+from p2pfl.errors import StateError, TaskError
 from p2pfl.learning.data.data import Data, Schema, count, fingerprints, inputs_of, subset
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.loading import call_data, checked
@@ -64,7 +64,7 @@ def first_row(data: Data) -> bytes:
 
 
 class DrawnData(Wrapper):
-    """A learner whose data were drawn from a seed; it warns if its checkpoint's were not."""
+    """A learner whose data were drawn from a seed; it refuses a checkpoint of another seed."""
 
     def __init__(self, inner: Learner, task: Task) -> None:
         super().__init__(inner)
@@ -79,13 +79,22 @@ class DrawnData(Wrapper):
         return {**self._inner.state_without_moments(), _SEED: pack_json(self._data_seed)}
 
     def restore(self, state: State) -> None:
-        """Continue from a saved `state`."""
-        if _SEED not in state or unpack_json(state[_SEED]) != self._data_seed:
+        """Continue from a saved `state`.
+
+        Raises:
+            StateError: its data were drawn from another seed, so it may know today's test rows.
+        """
+        if _SEED in state and (saved := unpack_json(state[_SEED])) != self._data_seed:
+            raise StateError(
+                f"the checkpoint was trained with data_seed = {saved}, now {self._data_seed}, and "
+                f"{self._task_name} draws random numbers while it loads, so the model may have "
+                "trained on its test rows; undo that change, or give another state directory"
+            )
+        if _SEED not in state:
             log.warning(
-                "%s draws random numbers while it loads, and its checkpoint was not made with "
-                "data_seed = %d. If they split the data without a seed of your own, the model has "
+                "%s draws random numbers while it loads, and its checkpoint does not name the "
+                "seed. If they split the data without a seed of your own, the model has "
                 "trained on some of its test rows and scores too high; then start a new swarm",
                 self._task_name,
-                self._data_seed,
             )
         self._inner.restore({name: value for name, value in state.items() if name != _SEED})

@@ -13,7 +13,7 @@ from p2pfl.core.parameters import Entry, Layout, Vector
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import TaskError
-from p2pfl.learning.user_code import user_errors, warn_if_all_shared
+from p2pfl.learning.user_code import check_shared, user_errors
 from p2pfl.ports import MODEL, State, with_prefix
 
 
@@ -44,7 +44,7 @@ class ArrayWeights:
         entries = [Entry(n, self._arrays[n].shape) for n in names if shared is None or shared(n)]
         if not entries:
             raise TaskError("the weights have no floating array to share")
-        warn_if_all_shared(shared, self._arrays)
+        check_shared(shared, self._arrays)
         self.layout = Layout(tuple(entries), facts)
         self._private = sorted(self._arrays.keys() - {entry.name for entry in entries})
         self.summary = f"{self.layout.size:,} values travel"

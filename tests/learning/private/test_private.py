@@ -184,6 +184,19 @@ def test_peers_see_only_the_listed_columns():
     assert one.layout.facts == other.layout.facts == {"columns": ", ".join(columns)}
 
 
+def test_a_listed_name_that_the_task_file_does_not_spell_out_is_refused(tmp_path):
+    path = tmp_path / "ward.py"
+    path.write_text('columns = ["a", "b", "c", "d"]')
+    (tmp_path / "names.py").write_text('DRUGS = ["drug_aspirin", "drug_insulin"]')
+    records = table("methadone")
+    parts = {"data": lambda: (records, Y), "path": path}
+    assert learner(
+        Weakened(0), columns=[*"abcd", "drug_aspirin", "drug_insulin"], **parts
+    ).layout.facts
+    with pytest.raises(TaskError, match="'drug_methadone' is not written in the file"):
+        learner(Weakened(0), columns=list(records.columns), **parts)
+
+
 DRAWS = {
     "numpy": lambda: np.random.random(),
     "random": lambda: random.random(),

@@ -8,7 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from p2pfl.errors import TaskError
+from p2pfl.errors import StateError, TaskError
 from p2pfl.learning.partition import parse_shard
 from p2pfl.learning.private.generators import secret_generators
 from p2pfl.learning.seeding import Generators
@@ -141,6 +141,13 @@ def test_resuming_warns_unless_the_rows_were_drawn_from_the_same_seed(tmp_path, 
     del state["data_seed"]  # as release 0.5 saved it
     learner.restore(state)
     assert "some of its test rows" in caplog.text
+
+
+def test_a_checkpoint_of_another_data_seed_is_refused(tmp_path):
+    state = build_learner(written(tmp_path, SHUFFLED), swarm="s", seed=0).state()
+    other = build_learner(written(tmp_path, SHUFFLED, seed=1), swarm="s", seed=0)
+    with pytest.raises(StateError, match="trained with data_seed = 0, now 1"):
+        other.restore(state)
 
 
 def test_a_reload_keeps_a_random_split(tmp_path):
