@@ -300,7 +300,7 @@ def _open_state_directory(
         privacy=partial(lasting.protected.mark_now, with_defaults(learner)),
     )
     if may_be_of_0_1(path):
-        from p2pfl.compat.checkpoints import upgrade_checkpoint
+        from p2pfl.storage.checkpoint_of_0_1 import upgrade_checkpoint
 
         upgrade_checkpoint(path, learner, checkpoints)
     files = ModelDirectory(path, checkpoints, lasting.unsaved)

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.compat.keys import VALUES
 from p2pfl.compat.names import NODE_STATE
+from p2pfl.config.old_keys import VALUES
 from p2pfl.core import aggregation
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.node_state import NodeState

@@ -11,8 +11,8 @@ from typing import Any
 
 import click
 
-from p2pfl.compat.keys import PAGE_ADDRESS, VALUES
 from p2pfl.compat.notice import deprecated
+from p2pfl.config.old_keys import PAGE_ADDRESS, VALUES
 from p2pfl.errors import ConfigError
 
 COMMANDS: Mapping[str, str] = {"admit": "cert issue", "run-key": "key"}

@@ -12,7 +12,8 @@ from inspect import Parameter
 from types import ModuleType
 from typing import Any, TypeVar
 
-from p2pfl.compat import deprecated, keys, names
+from p2pfl.compat import deprecated, names
+from p2pfl.config import old_keys as keys
 
 T = TypeVar("T")
 

@@ -10,7 +10,7 @@ import copy
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.compat.keys import old_value
+from p2pfl.config.old_keys import old_value
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric

@@ -13,7 +13,7 @@ from pydantic import (
     model_validator,
 )
 
-from p2pfl.compat.keys import current_values
+from p2pfl.config.old_keys import current_values
 from p2pfl.support.text import nfc
 
 Positive = Annotated[float, Field(gt=0)]

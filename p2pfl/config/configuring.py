@@ -13,7 +13,7 @@ from typing import Any, TypeVar, get_args
 from pydantic import BaseModel, ValidationError
 from pydantic_core import PydanticCustomError
 
-from p2pfl.compat.keys import current_key, rename_keys
+from p2pfl.config.old_keys import current_key, rename_keys
 from p2pfl.errors import ConfigError
 
 Configured = TypeVar("Configured", bound=BaseModel)

@@ -434,7 +434,7 @@ def _check_owner(stored: Identity | None, path: Path, swarm: str, layout: Layout
         return
     else:
         if found := newest(path, training=False):  # it can name the difference
-            from p2pfl.compat.checkpoints import is_convertible
+            from p2pfl.storage.checkpoint_of_0_1 import is_convertible
 
             if is_convertible(found, layout):
                 return

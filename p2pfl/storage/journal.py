@@ -13,7 +13,7 @@ does not corrupt the file.
 Tables are derived from `p2pfl.core.events`: `MemberChanged` is `member_changed`, its columns are
 `id`, `wall` (seconds since 1970) and the fields; a mapping is JSON text, NaN and None are NULL. A
 field that a later version adds has a default, and becomes a column of an older file; every other
-change needs a new `SCHEMA`, and a conversion as in `compat.journals`.
+change needs a new `SCHEMA`, and a conversion as in `journal_of_0_1.py`.
 """
 
 from __future__ import annotations
@@ -260,7 +260,7 @@ def _connect(path: Path, *, check: bool) -> sqlite3.Connection:
         with db:
             db.execute("BEGIN IMMEDIATE")
             if version == _SCHEMA_OF_0_1:
-                from p2pfl.compat import journals as old_journals
+                from p2pfl.storage import journal_of_0_1 as old_journals
 
                 old_journals.set_old_tables_aside(db)
             for table in TABLES.values():
@@ -339,7 +339,7 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
             if schema not in _READABLE:
                 raise ValueError(f"{_SchemaError(schema)}; read it with that version")
             if schema == _SCHEMA_OF_0_1:
-                from p2pfl.compat import journals as old_journals
+                from p2pfl.storage import journal_of_0_1 as old_journals
 
                 old_journals.overlay(db, table)
             present = {row[1] for row in db.execute(f"PRAGMA table_xinfo({table})")}

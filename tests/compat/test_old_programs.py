@@ -15,8 +15,8 @@ import pytest
 import p2pfl
 from p2pfl.cli import cli
 from p2pfl.cli.node import load_config
-from p2pfl.compat import keys
 from p2pfl.config import GossipConfig, NodeConfig
+from p2pfl.config import old_keys as keys
 from p2pfl.errors import ConfigError
 from p2pfl.learning.numpy_learner import MLP, NumpyLearner
 from p2pfl.scenario.load import load

@@ -14,7 +14,6 @@ from pydantic import create_model
 from safetensors.numpy import load_file
 
 import p2pfl
-from p2pfl.compat.checkpoints import ORIGINAL
 from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.core.events import Cycle, Evaluated, Exchanged, Fault, Notice, Started
 from p2pfl.errors import ConfigError, StateError
@@ -25,6 +24,7 @@ from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep.sweep import plan_sweep, read_runs_of_0_1, read_summaries
 from p2pfl.scenario.sweep.sweep_ids import scenario_digest
 from p2pfl.storage.checkpoint_file import NEWEST, newest
+from p2pfl.storage.checkpoint_of_0_1 import ORIGINAL
 from p2pfl.storage.journal import TABLES, SqliteJournal, events, read
 from tests.cli.commands import json_output, output, refusal
 

@@ -33,7 +33,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from p2pfl.compat.notice import silently
-from p2pfl.compat.sweeps import INDEX_OF_0_1, defaults_of_0_1, has_same_files
 from p2pfl.config.configuring import from_mapping, parse_value
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.node import check_config
@@ -42,6 +41,7 @@ from p2pfl.scenario.engine.churn import initially_absent, scenario_step_times
 from p2pfl.scenario.load import common_config, load, topology_rule
 from p2pfl.scenario.own_code import has_code, with_names_of
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.sweep.earlier_sweeps import INDEX_OF_0_1, defaults_of_0_1, has_same_files
 from p2pfl.scenario.sweep.inputs import Stamps
 from p2pfl.scenario.sweep.sweep_ids import digest, scenario_digest, settings
 from p2pfl.scenario.sweep.workers import Summary, Workers, failure_reason

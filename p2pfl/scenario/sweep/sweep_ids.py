@@ -14,9 +14,9 @@ from os.path import isfile
 from pathlib import Path
 from typing import Any
 
-from p2pfl.compat.sweeps import defaults_of_0_2
 from p2pfl.scenario.load import dump
 from p2pfl.scenario.spec import Scenario
+from p2pfl.scenario.sweep.earlier_sweeps import defaults_of_0_2
 
 _SCHEME = "0.2.0"
 """Hashed with everything else. Changing it discards the finished runs of every sweep."""
