@@ -13,8 +13,6 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.compat import imports as _imports
-
 if TYPE_CHECKING:
     from p2pfl.build import RunningNode, start_node
     from p2pfl.config import DeviceConfig, NodeConfig
@@ -68,6 +66,3 @@ def __getattr__(name: str) -> Any:
 
 def __dir__() -> list[str]:
     return [*__all__, "__version__"]
-
-
-_imports.install()

@@ -22,7 +22,6 @@ from p2pfl.cli.help_sections import COMMANDS, MAIN_COMMANDS, write_sections
 from p2pfl.cli.options import INTERRUPTED
 from p2pfl.cli.output import drain_streams, echo, prepare_streams
 from p2pfl.cli.secrets import check_arguments
-from p2pfl.compat.commands import old_command, with_old_options, without_page_value
 from p2pfl.errors import CodeError, P2pflError, ProgramError, ProtectionError, memory_errors
 from p2pfl.errors.redaction import redacted
 from p2pfl.support import shell
@@ -83,18 +82,11 @@ class _LazyGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in _COMMANDS:
-            return old_command(self, ctx, cmd_name)
+            return None
         module, _, name = _COMMANDS[cmd_name][0].partition(":")
         with nullcontext() if module in sys.modules else gc_paused():
             command: click.Command = getattr(importlib.import_module(module), name or cmd_name)
-        return with_old_options(cmd_name, command)
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        return super().resolve_command(
-            ctx, args if ctx.resilient_parsing else without_page_value(args)
-        )
+        return command
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         # without importing every command for its help

@@ -19,7 +19,6 @@ from p2pfl.cli.models import (
 )
 from p2pfl.cli.options import allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
 from p2pfl.product_loader import SPEC_FACT
@@ -222,7 +221,7 @@ def export(
         text += f"\nfine-tuned for {steps} steps: {figure} {both['common']:.3f} -> "
         text += f"{both['mine']:.3f} on {after.samples} {data}"
     if as_json or not quiet:
-        echo(json.dumps(with_old_fields(facts)) if as_json else text)
+        echo(json.dumps(facts) if as_json else text)
 
 
 def _size(state_dir: Path) -> int:

@@ -24,7 +24,6 @@ from p2pfl.cli.options import (
     running_node_argument,
 )
 from p2pfl.cli.output import echo, table_lines
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import NetworkError, StateError
 from p2pfl.support import shell, system
 from p2pfl.support.text import json_text, nfc, one_line
@@ -95,7 +94,7 @@ def peers(
     swarm = swarm if credentials is None else keyed_name(credentials.tag)
     rows = [_peer(seen, swarm, layout) for seen in system.run(browse(seconds, interfaces))]
     if as_json:
-        echo(json.dumps([with_old_fields(row) for row in rows]))
+        echo(json.dumps(rows))
     elif rows:
         echo("\n".join(table_lines(rows)))
     else:

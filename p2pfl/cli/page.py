@@ -17,7 +17,6 @@ from p2pfl.cli.options import interruptible, json_list_option, running_node_argu
 from p2pfl.cli.output import echo, open_in_browser
 from p2pfl.cli.resolve import credentials_for, find_running
 from p2pfl.cli.trust import write_secret
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import SERVER_NAME, Credentials, format_utc
 from p2pfl.lan.credentials.keys import NODE_KEY
@@ -129,7 +128,7 @@ def _print_pages(
         for answer, where in zip(nodes, pages, strict=True)
     ]
     if as_json:
-        echo(json.dumps([with_old_fields(row) for row in rows]))
+        echo(json.dumps(rows))
         return
     for row in rows:
         about = "" if is_one else f"   {row['name']} ({row['node'][:8]}), swarm '{row['swarm']}'"

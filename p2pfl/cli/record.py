@@ -16,7 +16,6 @@ import click
 from p2pfl.cli.completion import partitions, state_dirs, tasks
 from p2pfl.cli.options import allow_code, json_option, layout_of, read_config
 from p2pfl.cli.output import echo, progress_note, table_lines
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.support import shell
 from p2pfl.support.text import json_text, printable
@@ -177,7 +176,7 @@ def record(
     command = shell.join(["p2pfl", "run", str(path)])
     command += " --allow-code" * (task_file(task) is not None)
     if as_json:
-        echo(json_text(with_old_fields(_as_json(recording, path, command))))
+        echo(json_text(_as_json(recording, path, command)))
     else:
         echo(str(path) if quiet else _as_text(recording, path, command))
 

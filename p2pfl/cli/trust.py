@@ -21,8 +21,6 @@ from p2pfl.cli.completion import node_names, state_dirs, swarms
 from p2pfl.cli.new_files import overwrite_option
 from p2pfl.cli.options import FloatRange, combine, json_list_option, json_option, require_empty
 from p2pfl.cli.output import echo
-from p2pfl.compat.authority import authority_digest
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
@@ -105,11 +103,7 @@ def _named_state_dir(which: str, swarm: str, *, has_other_name: bool) -> Path:
 
 
 def _print_result(as_json: bool, text: str, **about: object) -> None:
-    echo(json.dumps(with_old_fields(about)) if as_json else text)
-
-
-def _key_fields(key: SwarmKey) -> dict[str, str]:
-    return {"tag": key.tag, "authority": authority_digest(certificates.authority_certificate(key))}
+    echo(json.dumps(about) if as_json else text)
 
 
 def write_secret(path: Path, text: str) -> None:
@@ -199,7 +193,7 @@ def new(strict: bool, out: Path | None, qr: bool | None, as_json: bool) -> None:
     )
     if out is None:
         text += "\nOthers on a device see it with `ps`; --key-file FILE keeps it from them."
-    _print_result(as_json, text, **where, **_key_fields(new_key))
+    _print_result(as_json, text, **where, tag=new_key.tag)
     if not as_json and (qr if qr is not None else out is None and sys.stdout.isatty()):
         _print_qr(new_key.text)
 
@@ -233,7 +227,7 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
         "  p2pfl node TASK --swarm-cert swarm.crt --cert me.crt",
         admission_key=str(secret),
         swarm_certificate=str(public),
-        **_key_fields(new_key),
+        tag=new_key.tag,
     )
 
 
@@ -249,7 +243,7 @@ def show(text: str | None, key_file: str | None, qr: bool, as_json: bool) -> Non
     text = text if text is not None else keys.read_key_file(Path(str(key_file)))
     found = SwarmKey.parse(text, ADMISSION if keys.kind_of(text) is ADMISSION else SWARM)
     _print_result(
-        as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, **_key_fields(found)
+        as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag
     )
     if qr and not as_json:
         _print_qr(found.text)
@@ -517,7 +511,7 @@ def evidence(
         raise ConfigError("PATH and --state-dir exclude each other; give one of them")
     rows = [_verify(file) for file in evidence_paths(path or _state_path(swarm, name, state_dir))]
     if as_json:
-        echo(json.dumps([with_old_fields(row) for row in rows]))
+        echo(json.dumps(rows))
     else:
         for row in rows:
             echo(row["text"] if "error" not in row else f"proves nothing: {one_line(row['error'])}")

@@ -1,4 +1,4 @@
-"""Configuration keys and values of 0.1, renamed before validation.
+"""Keys and values of 0.1 in users' scenario and configuration files, renamed before validation.
 
 Every source is renamed on its own, so `--set` overrides a file whichever spelling each uses. A
 table that gives one key under both names is an error.
@@ -6,11 +6,15 @@ table that gives one key under both names is an error.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
-from p2pfl.compat import deprecated
 from p2pfl.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 KEYS: Mapping[str, Mapping[str, str | None]] = {
     "node": {
@@ -67,6 +71,26 @@ PAGE_ADDRESS = (
     "address out, and open the page of a swarm with a key by `p2pfl page`"
 )
 
+warned_of: set[str] = set()
+"""A sweep validates one file many times, so a process names each old key only once."""
+_is_silent = ContextVar("is_silent", default=False)
+
+
+@contextmanager
+def silently() -> Iterator[None]:
+    """Warn of nothing: for files that p2pfl itself wrote, which the user cannot mend."""
+    token = _is_silent.set(True)
+    try:
+        yield
+    finally:
+        _is_silent.reset(token)
+
+
+def _warn(old: str, advice: str) -> None:
+    if old not in warned_of and not _is_silent.get():
+        warned_of.add(old)
+        log.warning("%s of p2pfl 0.1 is deprecated: %s", old, advice)
+
 
 def current_key(dotted: str) -> str:
     """Today's spelling of a dotted key of a node or a scenario."""
@@ -77,7 +101,7 @@ def current_key(dotted: str) -> str:
         parts.append(table)
     current = ".".join(parts)
     if current != dotted:
-        deprecated(f"the key {dotted}", f"use {current}")
+        _warn(f"the key {dotted}", f"use {current}")
     return current
 
 
@@ -93,7 +117,7 @@ def rename_keys(table: str, values: dict[str, Any]) -> None:
             continue
         if new in values:
             raise ConfigError(f"'{prefix}{old}' is the old name of '{prefix}{new}'; give only one")
-        deprecated(f"the key {prefix}{old}", f"use {prefix}{new}" if new else "it has no effect")
+        _warn(f"the key {prefix}{old}", f"use {prefix}{new}" if new else "it has no effect")
         value = values.pop(old)
         if new is not None:
             values[new] = value
@@ -116,13 +140,7 @@ def current_values(model: type, values: object) -> object:
     for key, value in current.items():
         if isinstance(value, str) and value in VALUES.get((table, key), ()):
             current[key] = VALUES[table, key][value]
-            deprecated(f"the value {value!r} of {key}", f"use {current[key]!r}")
+            _warn(f"the value {value!r} of {key}", f"use {current[key]!r}")
     if table == "node" and isinstance(page := current.get("page"), str) and ":" in page:
         raise ValueError(PAGE_ADDRESS)
     return current
-
-
-def old_value(key: str, value: Any) -> Any:
-    """How 0.1 spelled a value of a key at the top of a node's configuration."""
-    spellings = VALUES.get(("node", key), {})
-    return next((old for old, new in spellings.items() if new == value), value)

@@ -26,7 +26,6 @@ from prometheus_client.core import (
     Metric,
 )
 
-from p2pfl.compat.outputs import with_old_metrics
 from p2pfl.core.events import FaultKind, Outcome
 from p2pfl.core.wire.messages import Reason, Status
 from p2pfl.dashboard import view
@@ -65,9 +64,6 @@ class Metrics:
 
     def collect(self) -> Iterator[Metric]:
         """Yield every metric."""
-        return with_old_metrics(self._current())
-
-    def _current(self) -> Iterator[Metric]:
         status = {**self._state.status(), "streams": self._state.watchers}
         for field in (*view.FIELDS, *view.OWN):
             yield from _field_metric("p2pfl_", field, status.get(field.key))

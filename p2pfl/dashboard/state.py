@@ -328,8 +328,6 @@ class DashboardState:
 
     def _build_view(self) -> tuple[bytes, dict[int, tuple[bytes, int]]]:
         """Return the view's JSON without curves, and an empty cache of responses by `since`."""
-        from p2pfl.compat.outputs import with_old_fields  # most nodes are never watched
-
         status, now = self.status(), self._wall()
         self._update(status)
         for peer in [peer for peer, at in self._exchanged_at.items() if now - at > LINK_S]:
@@ -345,7 +343,7 @@ class DashboardState:
         progress = data["progress"] or {}
         result = progress.get("result") if progress.get("state") == "ended" else None
         self._ended_with = result["id"] if result else ""
-        return json_text(with_old_fields(data)).encode(), {}
+        return json_text(data).encode(), {}
 
     def _rates(self) -> dict[str, float | None]:
         """Return this node's recent traffic and exchanges per second."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator
 
-from p2pfl.compat import deprecated
 from p2pfl.config import GossipConfig, NodeConfig
 from p2pfl.config.node import PRESETS
 from p2pfl.config.sections import CLIP
@@ -29,7 +28,7 @@ def check_config(config: NodeConfig) -> None:
         ConfigError: the codec or a rule is unknown, or does not fit the table `[robust]`.
     """
     if config.gossip.last_mix_s != GossipConfig.model_fields["last_mix_s"].default:
-        deprecated("the key gossip.last_mix_s", "it has no effect, as exports need no last mix")
+        log.warning("gossip.last_mix_s has no effect, as exports need no last mix; remove the key")
     standalone(config.gossip.codec)
     parse_rule(config.topology)
     if config.robust.rule != CLIP:

@@ -27,7 +27,7 @@ from typing import IO, Any, NamedTuple, get_args
 import msgpack
 
 import p2pfl
-from p2pfl.compat.notice import silently
+from p2pfl.config.old_keys import silently
 from p2pfl.core.events import Evaluated, Event
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.load import dump

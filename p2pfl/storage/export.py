@@ -13,7 +13,6 @@ from typing import BinaryIO
 
 import numpy as np
 
-from p2pfl.compat.outputs import with_old_fields
 from p2pfl.core.parameters.sparse import densified
 from p2pfl.errors import ConfigError
 from p2pfl.ports import MODEL, TIED, Checkpoint, State, unpack_json, with_prefix
@@ -108,7 +107,7 @@ def export_metadata(found: CheckpointFile) -> dict[str, str]:
     about = {name: text for name, text in found.about.items() if name not in ours}
     about.setdefault(privacy_mark.KEY, privacy_mark.UNKNOWN)
     about |= sealed_arrays.entries(found)
-    return with_old_fields(about) | provenance_text.for_export(found.saved.provenance)
+    return about | provenance_text.for_export(found.saved.provenance)
 
 
 def write_provenance(folder: Path, found: CheckpointFile) -> None:

@@ -58,7 +58,7 @@ def test_export_says_what_it_wrote(tmp_path: Path) -> None:
     assert "exists; give another name, or --overwrite" in refusal("export", state, out)
     again = ("export", state, out, "--overwrite")
     assert p2pfl(*again).exit_code == 0
-    found = {"file": str(out), "parameters": 9, "swarm": "kitchen", "run": "kitchen", "age": 77}
+    found = {"file": str(out), "parameters": 9, "swarm": "kitchen", "age": 77}
     found |= {"model": "latest", "contributors": {}, "notes": []}
     assert json.loads(p2pfl(*again, "--json").output) == found
     assert p2pfl(*again, "--quiet").output == ""

@@ -5,7 +5,6 @@ import pytest
 from p2pfl.cli.inspect import format_status
 from p2pfl.cli.node_news import NodeNews
 from p2pfl.cli.watch_view import View
-from p2pfl.compat.outputs import with_old_fields
 from tests.cli import test_inspect
 from tests.cli.watch_server import view
 
@@ -106,13 +105,11 @@ def test_the_run_is_told_when_it_changes_and_its_result_at_the_latest_at_the_end
 
 
 def test_status_and_watch_show_the_run_as_it_arrives_in_json():
-    served = with_old_fields(test_inspect.STATUS | {"progress": ENDED})
-    assert served["run"] == served["swarm"]
+    served = test_inspect.STATUS | {"progress": ENDED}
     shown = View(view(0) | {"progress": served["progress"]})
     for text in (format_status(served), shown.table(), shown.line()):
         assert "the run has ended" in text
         assert "model 3fa91c0b22de of north, south: AUC 0.91" in text
-    assert "\nrun " not in format_status(with_old_fields(test_inspect.STATUS))
 
 
 def test_a_rate_limit_is_told_once_and_a_pause_whenever_it_begins():

@@ -108,7 +108,6 @@ async def test_scripts_get_json() -> None:
             "node": anna.id,
             "name": "anna",
             "swarm": "kitchen",
-            "run": "kitchen",
         }
     ]
 

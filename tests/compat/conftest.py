@@ -4,14 +4,11 @@ Where a JSON file had the absolute path of the folder, it has `$HERE/`.
 """
 
 import json
-import logging
 import os
 import shutil
 from pathlib import Path
 
 import pytest
-
-from p2pfl.compat import notice
 
 HERE = Path(__file__).parent
 IN_THE_SLOW_TIER = {
@@ -22,6 +19,7 @@ IN_THE_SLOW_TIER = {
     "0.14": set(),
     "0.15": set(),
     "0.16": set(),
+    "0.17": set(),
 }
 """Of the slow tests that repeat per release, these cover a format that the release has changed."""
 
@@ -33,17 +31,6 @@ def pytest_itemcollected(item):
         is_its_own = item.path.stem.endswith(f"_of_{release.replace('.', '_')}")
         if not is_its_own and item.originalname not in IN_THE_SLOW_TIER[release]:
             item.add_marker(pytest.mark.extended)
-
-
-@pytest.fixture(autouse=True)
-def notices(caplog):
-    """A function that gives the deprecation warnings so far, as in a new process."""
-    notice.reported.clear()
-    return lambda: [
-        record.getMessage()
-        for record in caplog.records
-        if record.name == "p2pfl.compat" and record.levelno == logging.WARNING
-    ]
 
 
 @pytest.fixture(params=["0.1", "0.2"])

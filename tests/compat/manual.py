@@ -1,6 +1,6 @@
 """Copies the Python listings of the manual, unchanged, into one file for `test_manuals.py`.
 
-At a release, pin them: `python tests/compat/manual.py . > tests/compat/X.Y/manual.txt`.
+At a release, replace them: `python tests/compat/manual.py . > tests/compat/X.Y/manual.txt`.
 """
 
 import re

@@ -4,7 +4,7 @@
     choice node --codec int8        key Scenario node.gossip.codec
     name p2pfl.ports.Learner.step   call p2pfl.loop.join(model, *, swarm=)
 
-At a release, pin its list: `python tests/compat/surface.py . > tests/compat/X.Y/surface.txt`.
+At a release, replace the list: `python tests/compat/surface.py . > tests/compat/X.Y/surface.txt`.
 """
 
 import importlib
@@ -26,15 +26,26 @@ from p2pfl.errors import ConfigError
 from p2pfl.scenario.spec import Scenario
 
 MODELS = {"DeviceConfig": DeviceConfig, "Scenario": Scenario}
-TEXTS = ("*.md", "docs/**/*.md", "examples/*.py", "scenarios/*.py", "p2pfl/**/templates/*.py")
+TEXTS = (
+    "README.md",
+    "SECURITY.md",
+    "docs/**/*.md",
+    "examples/*.py",
+    "scenarios/*.py",
+    "p2pfl/**/templates/*.py",
+)
 BREAKS = AssertionError, AttributeError, ImportError, TypeError, ValueError, click.UsageError
+COMPONENTS = re.compile(
+    r".*\.Node\.(keeper|lockstep|mode|peering|puller|recorder|restoring|sealer|throttle|trainer)$"
+)
+"""The manual calls these internal."""
 
 
 def command_lines(command=cli, path=()):
     if path:
         yield " ".join(["command", *path])
     for option in command.params:
-        if isinstance(option, click.Option):
+        if isinstance(option, click.Option) and not option.hidden:
             for flag in option.opts + option.secondary_opts:
                 yield " ".join(["switch" if option.is_flag else "option", *path, flag])
             for choice in getattr(option.type, "choices", ()):
@@ -42,7 +53,8 @@ def command_lines(command=cli, path=()):
     if isinstance(command, click.Group):
         context = click.Context(command)
         for name in command.list_commands(context):
-            yield from command_lines(command.get_command(context, name), (*path, name))
+            if not (inner := command.get_command(context, name)).hidden:
+                yield from command_lines(inner, (*path, name))
 
 
 def keys(model):
@@ -93,7 +105,7 @@ def python_lines(root):
         yield python_line(name, found)
         if inspect.isclass(found):
             for member in members_of(found):
-                if not member.startswith(("_", "model_")):
+                if not (member.startswith(("_", "model_")) or COMPONENTS.match(f"{name}.{member}")):
                     yield python_line(f"{name}.{member}", getattr(found, member, None))
 
 

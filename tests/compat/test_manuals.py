@@ -1,7 +1,6 @@
-"""The Python listings of each release's manual, from 0.11 on, still run as they were printed.
+"""The Python listings of the last release's manual still run as they were printed.
 
-Every `manual.txt` is found by itself, and a listing that several releases printed runs once. A
-listing belongs to the first kind in `KINDS` whose pattern it has, and each kind has one test.
+A listing belongs to the first kind in `KINDS` whose pattern it has, and each kind has one test.
 """
 
 import ast
@@ -31,7 +30,8 @@ torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-MANUALS = {path.parent.name: pinned(path) for path in sorted(HERE.glob("*/manual.txt"))}
+RELEASE = "0.17"
+MANUAL = pinned(HERE / RELEASE / "manual.txt")
 KINDS = {
     # The first has no call of p2pfl. The second needs the files of a whole roster of sites.
     "not run": r"import onnxruntime|await node\.sum\(",
@@ -53,24 +53,22 @@ def kind_of(listing):
 
 
 def each(kind):
-    """A listing runs with the first release that printed it, or with each if it needs train.py."""
-    cases = {
-        (listing, "import train" in listing and release): pytest.param(
-            release,
+    cases = [
+        pytest.param(
+            RELEASE,
             listing,
-            id=f"{release}-{name}",
+            id=name,
             marks=[pytest.mark.extended] if re.search(COSTLY, listing, re.M) else [],
         )
-        for release, manual in reversed(MANUALS.items())
-        for name, listing in manual.items()
+        for name, listing in MANUAL.items()
         if kind_of(listing) == kind
-    }
-    return pytest.mark.parametrize(("release", "listing"), cases.values(), indirect=["release"])
+    ]
+    return pytest.mark.parametrize(("release", "listing"), cases, indirect=["release"])
 
 
 @pytest.fixture(autouse=True)
 def _files_that_the_reader_has_made(release, listing, monkeypatch):
-    for text in reversed(MANUALS[release].values()):
+    for text in reversed(MANUAL.values()):
         if named := re.match(r"# (\w+\.py)\n", text):
             Path(named[1]).write_text(text, "utf-8")
     Path("listing.py").write_text(listing, "utf-8")

@@ -14,7 +14,7 @@ from pydantic import create_model
 from safetensors.numpy import load_file
 
 import p2pfl
-from p2pfl.config import GossipConfig, NodeConfig
+from p2pfl.config import GossipConfig, NodeConfig, old_keys
 from p2pfl.core.events import Cycle, Evaluated, Exchanged, Fault, Notice, Started
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.revocations import verify_evidence
@@ -76,6 +76,21 @@ async def test_a_privacy_budget_goes_on_from_what_was_spent(release):
     async with p2pfl.start_node("stored", task="digits-linear", **LOCAL, **options) as node:
         await node.stopped()
     assert json.loads(Path("budget/digits-linear.json").read_text())["steps"] == 3 + 1
+
+
+@pytest.mark.slow
+async def test_a_task_with_epochs_starts_after_gossip_has_spent_its_budget(tmp_path, caplog):
+    """With privacy, 0.11 ignored the epochs."""
+    source = (Path(p2pfl.__file__).parent / "learning/templates/numpy_task.py").read_text()
+    privacy = {"epsilon": 3, "steps": 2, "hours": 1e-4, "members": 1, "directory": str(tmp_path)}
+    options = {"bind": "127.0.0.1", "mdns": False, "cycles": 9, "state_dir": tmp_path / "state"}
+    task, reasons = tmp_path / "task.py", []
+    for line in "", "epochs = 2":
+        task.write_text(source + line)
+        async with p2pfl.start_node("spent", task=str(task), privacy=privacy, **options) as node:
+            reasons.append(await node.stopped())
+    assert reasons == ["2 cycles are done", "0 cycles are done"]
+    assert "only gossips" in caplog.text
 
 
 # --- journals ------------------------------------------------------------------------------------
@@ -167,10 +182,11 @@ async def test_a_torch_checkpoint_of_another_model_is_refused_and_stays(release,
 # --- runs, recordings and sweeps -----------------------------------------------------------------
 
 
-def test_a_run_folder_and_a_recording_give_their_scenarios(release, notices):
+def test_a_run_folder_and_a_recording_give_their_scenarios(release, caplog):
+    old_keys.warned_of.clear()
     scenario, _ = read_manifest(Path("run"), allow_code=False)
     assert load("recording/it.toml").nodes == 2
-    assert notices() == []
+    assert "deprecated" not in caplog.text
     assert scenario == load("tiny.toml")
 
 

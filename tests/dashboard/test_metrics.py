@@ -11,7 +11,6 @@ from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from p2pfl.compat.outputs import METRICS as DEPRECATED
 from p2pfl.dashboard.metrics import Metrics
 from p2pfl.dashboard.server import METRICS
 from p2pfl.dashboard.state import Watcher
@@ -82,13 +81,11 @@ def test_every_figure_has_its_value() -> None:
         "p2pfl_uptime_seconds": 98765.432,
         "p2pfl_pending_exchanges": 1,
         "p2pfl_reply_cache_bytes": 4096,
-        "p2pfl_kept_answers_bytes": 4096,
         "p2pfl_neighbours": 1,
         "p2pfl_suspended_peers": 1,
         "p2pfl_denied_nodes": 0,
         "p2pfl_left_out_addresses": 1,
         "p2pfl_throttled_reasons": 1,
-        "p2pfl_holding_reasons": 1,
         "p2pfl_live_streams": 1,
         "p2pfl_swarm_nodes": 3,
         "p2pfl_swarm_reporting_ratio": 1,
@@ -97,7 +94,7 @@ def test_every_figure_has_its_value() -> None:
         "p2pfl_swarm_mean_loss": 0.2,
         "p2pfl_swarm_consensus_distance": 1.4,
         f"p2pfl_build_info {platform.python_version()} 0.1.0": 1,
-        "p2pfl_node_info float32 crash laptop kitchen kitchen random-2 cooperative": 1,
+        "p2pfl_node_info float32 crash laptop kitchen random-2": 1,
         "p2pfl_members alive": 1,
         "p2pfl_members suspect": 0,
         "p2pfl_members dead": 1,
@@ -175,7 +172,7 @@ def test_every_metric_that_grafana_names_exists_and_every_metric_is_shown() -> N
     existing = {name.partition(" ")[0] for name in read(metrics())}
     assert named <= existing
     ours = {name for name in existing - named if name.startswith("p2pfl_")}
-    assert ours == {*DEPRECATED.values()}
+    assert ours == set()
 
 
 def test_panels_use_the_selected_datasource_and_do_not_overlap() -> None:

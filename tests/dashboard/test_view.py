@@ -40,12 +40,11 @@ def test_the_view_has_every_key_of_its_format() -> None:
         *("absences", "alarms", "replaced"),
         *("privacy", "warnings", "fields", "fault_model", "topology", "has_tables"),
         *("label", "classes", "progress", "roster", "weighting"),
-        *("run", "trust", "holding", "others"),  # of p2pfl 0.1
     }
     assert (found["format"], found["at"], found["uptime_s"]) == (1, 1e9 + 100, 98765.432)
     keys = {field["key"] for field in found["fields"]}
     assert set(found["nodes"][0]) == keys | OPTIONAL | {
-        *("is_self", "addresses", "throttled", "holding", "refusals", "suspended", "denied"),
+        *("is_self", "addresses", "throttled", "refusals", "suspended", "denied"),
         *("denied_at", "overloaded"),
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])

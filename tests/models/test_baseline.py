@@ -17,6 +17,6 @@ async def test_a_checkpoint_has_the_present_models_score_beside_that_of_the_best
     device.is_wrong = True
     await asyncio.sleep(8)
     await device.stop()
-    baseline = newest(device.directory).saved.provenance.baseline
+    baseline = newest(device.directory).saved.provenance.node_state.baseline
     assert baseline.score.accuracy == pytest.approx(device.accuracy("best"), abs=0.1)
     assert baseline.score.accuracy > 0.7 > 0.3 > baseline.present.accuracy

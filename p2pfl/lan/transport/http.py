@@ -323,9 +323,7 @@ class _Response(aiohttp.ClientResponse):
 
 
 def _status_json(service: Service) -> bytes:
-    from p2pfl.compat.outputs import with_old_fields  # most nodes are never asked
-
-    return json_text(with_old_fields(service.status())).encode()
+    return json_text(service.status()).encode()
 
 
 class _Handlers:

@@ -32,8 +32,8 @@ from os.path import isdir
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pfl.compat.notice import silently
 from p2pfl.config.configuring import from_mapping, parse_value
+from p2pfl.config.old_keys import silently
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.node import check_config
 from p2pfl.scenario.engine.caveats import caveats

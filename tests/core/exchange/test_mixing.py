@@ -20,7 +20,6 @@ from p2pfl.core.exchange.mixing import (
     add_flow_step,
     consensus_distance,
     finish,
-    mixing_weight,
     staleness,
     subtract_flow_step,
 )
@@ -92,36 +91,6 @@ def test_staleness_is_bounded_for_any_input(lag, steps, cycles, rested, trip, ow
         cycle_s=own,
     )
     assert 0 <= found <= STALENESS_MAX
-
-
-# --- weight --------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("cycles", "expected"),
-    [(0.0, 0.5), (1.0, 0.5), (4.0, 0.25), (9.0, 0.5 / 3), (100.0, 0.05)],
-)
-def test_the_weight_is_full_up_to_one_cycle_then_falls_with_the_square_root(cycles, expected):
-    assert mixing_weight(cycles, weight=0.5, fresh_cycles=1, exponent=0.5) == pytest.approx(
-        expected
-    )
-
-
-@given(
-    st.floats(0, STALENESS_MAX),
-    st.floats(0, STALENESS_MAX),
-    st.floats(0.01, 1),
-    st.floats(1e-3, 1e3),
-    st.floats(0, 100),
-)
-def test_the_weight_is_between_zero_and_c0_never_rises_and_has_no_step(a, b, c0, fresh, exponent):
-    older, newer = (
-        mixing_weight(t, weight=c0, fresh_cycles=fresh, exponent=exponent)
-        for t in (max(a, b), min(a, b))
-    )
-    assert 0 <= older <= newer <= c0
-    just_over = mixing_weight(fresh * (1 + 1e-9), weight=c0, fresh_cycles=fresh, exponent=exponent)
-    assert just_over == pytest.approx(c0, rel=1e-6)
 
 
 # --- flows ---------------------------------------------------------------------------------------

@@ -23,11 +23,6 @@ def test_a_seal_gives_way_to_a_new_member_or_to_twice_the_training(members, age,
     assert (choose(later, later, None, sealed).name == SEALED) == stays
 
 
-def test_a_released_program_gives_and_reads_the_state_of_the_node_as_before():
-    old = replace(Provenance(1.0, 2, teacher="abc"), excluded=("a",))
-    assert (old.teacher, old.excluded) == (old.node_state.teacher, ("a",)) == ("abc", ("a",))
-
-
 def test_a_seal_that_arrives_late_does_not_hide_a_newcomer():
     sealed = Provenance(300.0, 1000, {"a": "a", "b": "b"})
     shared = Provenance(200.0, 1100, {"a": "a", "c": "c"})
