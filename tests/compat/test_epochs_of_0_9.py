@@ -23,7 +23,9 @@ PLAN, STOPPED_AT = 160, 0.7
 WEIGHTS = "0.weight", "0.bias", "2.weight", "2.bias"
 
 pytestmark = pytest.mark.parametrize(
-    "release", ["0.9", "0.10", "0.11", "0.12", "0.13", "0.14", "0.15", "0.16"], indirect=True
+    "release",
+    ["0.9", "0.10", "0.11", "0.12", "0.13", "0.14", "0.15", "0.16", "0.17"],
+    indirect=True,
 )
 
 

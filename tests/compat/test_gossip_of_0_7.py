@@ -17,7 +17,7 @@ TERMS = "momentum", "previous", "correction"
 
 pytestmark = pytest.mark.parametrize(
     "release",
-    ["0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13", "0.14", "0.15", "0.16"],
+    ["0.7", "0.8", "0.9", "0.10", "0.11", "0.12", "0.13", "0.14", "0.15", "0.16", "0.17"],
     indirect=True,
 )
 

@@ -47,7 +47,7 @@ def test_a_type_alias_is_listed_as_a_name_on_every_python():
 
 def test_the_manual_promises_no_more_of_the_core_than_extensions_import(tmp_path):
     root = HERE.parents[1]
-    shutil.copy(root / "docs/extending.md", tmp_path)
+    shutil.copy(root / "docs/extending.md", tmp_path / "README.md")
     for_extensions = tuple(documented_names(tmp_path))
     of_core = [name for name in documented_names(root) if name.startswith("p2pfl.core.")]
     assert [name for name in of_core if not name.startswith(for_extensions)] == []
