@@ -2,12 +2,13 @@
 
 A node fetches what it wants from members that it can call, and offers it to its hosts, which cannot
 call it. A host needs to know nothing of the layout. Parts may come from several members; weights
-are handed out only once their digest is right.
+are handed out only once their digest is right. `transfer.py` sizes the parts.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -15,32 +16,28 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from p2pfl.core.codecs import Encoded
+from p2pfl.core.events import Outcome
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout, Vector, read_only
-from p2pfl.core.replication.blobs import (
-    FIRST_PART_BYTES,
-    LEAST_PART_BYTES,
-    Blobs,
-    Need,
-    next_part_size,
-)
+from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import COPY_VALUES_MAX, Busy, Copied, CopyModel, Reason, Refused
+from p2pfl.core.wire.messages import Busy, Copied, CopyModel, Reason, Refused
 from p2pfl.errors import WireError
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Scratch, in_memory
+from p2pfl.results.transfer import Transfer
 from p2pfl.support.pages import page_out
 
-_FIRST_VALUES, _LEAST_VALUES = FIRST_PART_BYTES // 4, LEAST_PART_BYTES // 4
 _RETRY_S = 0.2
 _RETRY_MAX_S = 10.0
 _OWN_PAUSE_MAX_S = 4.0
 """The pauses up to this one add up to about ten seconds."""
 _BUSY_RETRY_S = 0.5
-_HEADER_S = 5.0
+_TRIES = 3
+"""After so many failures in a row, the next holder is asked."""
 
 
 @dataclass(kw_only=True)
@@ -48,7 +45,7 @@ class Copies:
     """The frozen models that a node holds, and those that it is getting.
 
     Attributes:
-        received_values: grows with every part that arrives.
+        advanced_at: when a copy, in or out, last got further than before.
         may_have: returns whether a member may give or take models at present.
         is_own_coming: the node is about to `pin` what is probably the model that it lacks.
     """
@@ -59,7 +56,7 @@ class Copies:
     throttle: Throttle
     spawn: Spawn
     scratch: Scratch = in_memory
-    received_values: int = 0
+    advanced_at: float = -math.inf
     may_have: Callable[[str], bool] = field(default_factory=lambda: lambda peer: True)
     is_own_coming: bool = False
     _pinned: bytes = b""
@@ -67,6 +64,7 @@ class Copies:
     _wanted: Collection[bytes] = ()
     _sources: dict[bytes, Sequence[str]] = field(default_factory=dict)
     _offered: set[tuple[bytes, str, int]] = field(default_factory=set)
+    _transfers: dict[tuple[bytes, str], Transfer] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._blobs = Blobs(self.layout.digest, self.scratch)
@@ -93,6 +91,25 @@ class Copies:
         self._wanted = wanted
         self._blobs.want(dict.fromkeys(wanted, Need(4 * self.layout.size, "")), [self._pinned])
         self._offered = {offer for offer in self._offered if offer[0] in wanted}
+        self._transfers = {at: one for at, one in self._transfers.items() if at[0] in wanted}
+
+    def incoming(self, digest: bytes) -> tuple[float, bool] | None:
+        """The share that is here of a wanted model, and whether its copy is unsteady.
+
+        None if the model is whole, or not wanted.
+        """
+        if digest not in self._blobs.lacking():
+            return None
+        is_unsteady = any(one.is_unsteady for at, one in self._transfers.items() if at[0] == digest)
+        return self._held(digest) / self.layout.size, is_unsteady
+
+    def outgoing(self, digest: bytes) -> dict[str, Transfer]:
+        """The unfinished copies of a model from this node, by the members that get them."""
+        return {
+            peer: one
+            for (model, peer), one in self._transfers.items()
+            if model == digest and not one.is_incoming and 0 < one.held < self.layout.size
+        }
 
     def spread(self, digest: bytes, holders: Sequence[str]) -> None:
         """Fetch a wanted model, first from these members; or offer it to this node's hosts."""
@@ -121,37 +138,44 @@ class Copies:
                 closed = reachability.cannot_be_called() | reachability.indirect.keys()
                 holders = self._sources[digest]
                 vias = [reachability.indirect[n].via for n in holders if n in reachability.indirect]
+                held = self._held(digest)
                 is_early = self.is_own_coming and pause_s < _OWN_PAUSE_MAX_S
                 for peer in (
                     () if is_early else dict.fromkeys([*holders, *vias, *reachability.hosts])
                 ):
                     if peer not in closed and self._copies(peer):
                         await self._fetch_from(peer, digest)
+                if self._held(digest) > held:
+                    pause_s = _RETRY_S / 2
                 await asyncio.sleep(pause_s)
                 pause_s = min(1.5 * pause_s, _RETRY_MAX_S)
         finally:
             del self._sources[digest]
 
     async def _fetch_from(self, peer: str, digest: bytes) -> None:
-        count = _FIRST_VALUES
-        while digest in self._blobs.lacking() and count >= _LEAST_VALUES:
-            start = self._held(digest)
-            request = CopyModel(digest, start, min(count, self.layout.size - start), None)
-            reply, count = await self._call(peer, request, count)
-            if reply is not None and reply.payload is None:
-                return
+        while digest in self._blobs.lacking():
+            start, transfer = self._held(digest), self._transfer(digest, peer, is_incoming=True)
+            request = CopyModel(digest, start, min(transfer.count, self.layout.size - start), None)
+            failures = transfer.failures
+            reply = await self._call(peer, request, transfer)
             if reply is not None and reply.payload is not None:
-                self._take(digest, start, reply.payload)
+                self._take(digest, start, reply.payload, peer)
+            elif not failures < transfer.failures < _TRIES:
+                return
 
     async def _offer(self, digest: bytes, host: str) -> None:
-        count, pause_s = _FIRST_VALUES, _RETRY_S
-        request = CopyModel(digest, 0, 0, None)
+        pause_s, request = _RETRY_S, CopyModel(digest, 0, 0, None)
         while (weights := self.get(digest)) is not None and self._copies(host):
-            reply, count = await self._call(host, request, max(count, _LEAST_VALUES))
+            transfer = self._transfer(digest, host, is_incoming=False)
+            reply = await self._call(host, request, transfer)
+            if reply is not None and request.payload is not None and reply.held > request.start:
+                self._on_progress(transfer, reply.held)
+                pause_s = _RETRY_S
             if reply is not None and reply.held >= weights.size:
+                transfer.held = weights.size
                 return
             if reply is not None and (request.payload is None or reply.held > request.start):
-                part = _encoded(weights[reply.held : reply.held + count])
+                part = _encoded(weights[reply.held : reply.held + transfer.count])
                 request = CopyModel(digest, reply.held, 0, part)
                 continue
             request = CopyModel(digest, 0, 0, None)
@@ -159,20 +183,36 @@ class Copies:
             pause_s = min(1.5 * pause_s, _RETRY_MAX_S)
         self._offered = {offer for offer in self._offered if offer[:2] != (digest, host)}
 
-    async def _call(self, peer: str, request: CopyModel, count: int) -> tuple[Copied | None, int]:
-        """Return the reply, and the size for the next part."""
+    async def _call(self, peer: str, request: CopyModel, transfer: Transfer) -> Copied | None:
+        """Make one request, and adapt the transfer's pace to how it went."""
         nbytes = 4 * (request.payload.size if request.payload else request.count)
         if not self.throttle.can_afford(nbytes):
-            return None, 0
-        timeout_s = self.rpc.timeout_s(peer, request, nbytes) + self.throttle.transfer_s(nbytes)
-        result = await self.rpc.call(peer, request, _HEADER_S + timeout_s)
+            transfer.on_refusal()
+            return None
+        usual_s = self.rpc.state.link_policy.timeout_s(peer, 0)
+        idle_s = transfer.idle_s + usual_s + self.throttle.transfer_s(nbytes)
+        result = await self.rpc.call(peer, request, idle_s)
         if result.failure is not None:
-            return None, next_part_size(count, None, COPY_VALUES_MAX)
+            transfer.on_failure(has_stalled=result.failure is Outcome.TIMEOUT)
+            return None
         if not isinstance(result.body, Copied):
-            return None, 0
-        if nbytes:
-            count = next_part_size(count, result.seconds, COPY_VALUES_MAX)
-        return result.body, count
+            transfer.on_refusal()
+            return None
+        if request.payload is not None or result.body.payload is not None:
+            transfer.on_part(result.seconds - self.rpc.state.times.of(peer).latency_s)
+        return result.body
+
+    def _transfer(self, digest: bytes, peer: str, *, is_incoming: bool) -> Transfer:
+        known = self._transfers.get((digest, peer))
+        if known is None or known.is_incoming != is_incoming:
+            known = self._transfers[digest, peer] = Transfer(is_incoming)
+        return known
+
+    def _on_progress(self, transfer: Transfer, held: int) -> None:
+        """Values that are copied a second time put off no deadline, so every wait has an end."""
+        transfer.held = held
+        if held > transfer.furthest:
+            transfer.furthest, self.advanced_at = held, self.rpc.clock()
 
     # --- replies ---------------------------------------------------------------------------------
 
@@ -195,23 +235,26 @@ class Copies:
 
             def finalize(is_whole: bool) -> None:
                 if is_whole:
-                    self._take(digest, start, payload)
+                    self._take(digest, start, payload, sender)
 
             return Copied(start + payload.size, None), Mixing(payload, None, finalize)
         weights = self.get(digest)
         if weights is None or not request.count:
             return Copied(held, None), None
+        # Only the next request shows that a part has arrived, and none follows the last.
+        arrived = weights.size if start + request.count == weights.size else start
+        self._on_progress(self._transfer(digest, sender, is_incoming=False), arrived)
         return Copied(held, _encoded(weights[start : start + request.count])), None
 
     def _held(self, digest: bytes) -> int:
         """Return how many values of a model are here."""
         return self._blobs.held(digest) // 4 if self.get(digest) is None else self.layout.size
 
-    def _take(self, digest: bytes, start: int, part: Encoded) -> None:
+    def _take(self, digest: bytes, start: int, part: Encoded, peer: str) -> None:
         # If a part was spoilt, the whole has another digest and is fetched anew.
         with suppress(WireError):
             if self._blobs.take(digest, 4 * start, part.values().view(np.uint8)):
-                self.received_values += part.size
+                self._on_progress(self._transfer(digest, peer, is_incoming=True), start + part.size)
 
 
 def _encoded(values: Vector) -> Encoded:

@@ -45,8 +45,6 @@ class Departure:
         self._stops_at = math.inf
         self._ended_at = math.inf
         self._leaves_at = math.inf
-        self._received = 0
-        self._received_at = now
 
     @property
     def had_ended(self) -> bool:
@@ -119,15 +117,12 @@ class Departure:
         crashed = (node for node in signers if not self._peers.has_left(node))
         return {node: signers[node] for node in crashed if node in statements}
 
-    def reason(self, received_values: int, now: float, *, is_heard: bool = False) -> str:
+    def reason(self, now: float, *, is_heard: bool = False) -> str:
         """Why the node ends now; empty while it stays.
 
         Args:
             is_heard: its last statement is known to have spread.
         """
-        if received_values != self._received:
-            self._received = received_values
-            self._received_at = now
         final = self._sealing.final
         if not self._sealing.ledger.own.has_data:
             return ""
@@ -167,7 +162,7 @@ class Departure:
                 return ""
             advice = wording.SPENT if self._is_spent else "to train on, add --next-run"
             return f"{wording.ending(final)}. {self._unused_data(final)}; {advice}"
-        if self.lacking(final) and now - self._ended_at < self._wait_s:
+        if self.lacking(final) and self._sealing.waited_s(self._ended_at, now) < self._wait_s:
             return ""
         return wording.ending(final)
 
@@ -181,7 +176,7 @@ class Departure:
         return f"Nothing was trained now, so {unused} unused"
 
     def _without_model(self, final: Seal, now: float) -> str:
-        if now - max(self._ended_at, self._received_at) <= _UNOBTAINABLE_S:
+        if now - max(self._ended_at, self._sealing.situation.copied_at) <= _UNOBTAINABLE_S:
             return ""
         why = "ask another site to start its node again, and then start this one"
         if self.disk_fault:

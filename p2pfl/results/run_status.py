@@ -13,10 +13,13 @@ from p2pfl.node.training.stop import limit_s
 from p2pfl.results.rules.phases import TRAINS, Phase
 from p2pfl.results.rules.roster import Roster, is_behind_old_host
 from p2pfl.results.sealer import Sealer
-from p2pfl.support.units import count_text, list_text
+from p2pfl.support.text import printable
+from p2pfl.support.units import count_text, list_text, size_text
 from p2pfl.support.wall_clock import elapsed_s
 
 _MAIN_SCORES = {"auc": "AUC", "r2": "R²", "accuracy": "accuracy"}
+_PERCENT_STEP = 5
+"""A terminal prints each new text of the run, once that has stood for a few seconds."""
 
 
 def describe_run(sealer: Sealer, uptime_s: float) -> dict[str, Any]:
@@ -93,11 +96,8 @@ def _state(sealer: Sealer) -> tuple[str, str]:
     if sealing.phase is Phase.TOO_MANY:
         return "training", f"training, but sealing nothing: there are over {SITES_MAX} sites"
     if sealing.phase is Phase.ENDING:
-        text = f"ending, since {sealing.ending}"
-        if sealing.situation.can_store and (late := sealing.overdue()):
-            text += f"; waiting for {_names(late)} to sign"
-        return "ending", text
-    if own.is_urgent and own.is_asking:
+        return "ending", "; ".join([f"ending, since {sealing.ending}", *_holding_up(sealer)])
+    if own.is_urgent and own.is_asking and sealing.ledger.is_robust:
         return "waiting", "asked for the end; in robust mode more than half of the sites must"
     if sealing.attendance.doubled:
         return "waiting", _doubled(sealer)
@@ -117,6 +117,37 @@ def _state(sealer: Sealer) -> tuple[str, str]:
         return "training", f"training at {count_text(len(roster.sites), 'site')} until {until}"
     text = "training until stopped; --members or `p2pfl finish` gives the run an end"
     return "training", text + other_run_text(sealer)
+
+
+def _holding_up(sealer: Sealer) -> list[str]:
+    """Say what an end that takes unusually long is waiting for."""
+    sealing = sealer.sealing
+    if not (sealing.situation.can_store and (late := sealing.overdue())):
+        return []
+    opened = sealing.open_proposal()
+    models = [seal.candidate.model for seal in sealing.seals.better()]
+    models += [opened[1].base] if opened else []
+    copying = next(filter(None, (_copying(sealer, model) for model in reversed(models))), "")
+    others = {node: name for node, name in late.items() if node != sealer.me}
+    texts = [f"waiting for {_names(others)} to sign" if others else "", copying]
+    return [text for text in texts if text] or ["this site has yet to sign"]
+
+
+def _copying(sealer: Sealer, model: bytes) -> str:
+    """Say how far a model has come on its way to this node, or to the slowest that gets it here."""
+    copies, peers = sealer.copies, sealer.peers
+    outgoing = {peer: one for peer, one in copies.outgoing(model).items() if peers.is_member(peer)}
+    if (incoming := copies.incoming(model)) is not None:
+        text, (share, is_unsteady) = "fetching the model", incoming
+    elif outgoing:
+        peer = min(outgoing, key=lambda one: outgoing[one].held)
+        text = f"copying the model to {printable(peers.peer(peer).name)}"
+        share, is_unsteady = outgoing[peer].held / copies.layout.size, outgoing[peer].is_unsteady
+    else:
+        return ""
+    percent = int(100 * share) // _PERCENT_STEP * _PERCENT_STEP
+    text += f", {percent}% of {size_text(4 * copies.layout.size)} so far"
+    return f"{text}, over a link that loses packets or stalls" if is_unsteady else text
 
 
 def _outlook(sealer: Sealer, uptime_s: float) -> str:
@@ -158,6 +189,8 @@ def _ended(sealer: Sealer, final: Seal) -> str:
     text = f"the run has ended with model {final.model_id}"
     if final.is_partial:
         text = f"the result is partial, as {final.shortfall}; it is model {final.model_id}"
+    if copying := _copying(sealer, final.candidate.model):
+        return f"{text}; {copying}"
     if not (lacking := sealer.departure.lacking(final)) or sealer.hosting is not None:
         return text
     if sealer.departure.had_ended:

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from p2pfl.absence.members import MemberRecord
@@ -284,7 +284,7 @@ class Sealer:
         self.resume()
         while True:
             await self.tick()
-            if reason := self.departure.reason(self.copies.received_values, self.clock()):
+            if reason := self.departure.reason(self.clock()):
                 raise Finished(reason)
             is_busy = sealing.phase is Phase.ENDING or self._is_leaving() or sealing.open_proposal()
             await asyncio.sleep(_TICK_S if is_busy else _IDLE_TICK_S)
@@ -356,6 +356,7 @@ class Sealer:
             today=self.results.today(),
             planned=self.planned,
             can_store=not self.results.disk_fault,
+            copied_at=self.copies.advanced_at,
         )
 
     def _publish(self) -> None:
@@ -453,6 +454,9 @@ class Sealer:
             self.sealing.state(proposal=await self._fresh())
         elif step is Step.NEXT_DRAFT and own.proposal is not None:
             self.sealing.state(proposal=self._next_draft(own.proposal))
+        elif step is Step.AGAIN and own.proposal is not None:
+            again = self._proposer.next_draft(own.proposal.candidate, own.proposal.candidate.model)
+            self.sealing.state(proposal=replace(own.proposal, candidate=again))
         elif step is Step.FINAL:
             candidate = self._proposer.final_candidate()
             self.sealing.state(proposal=Proposal(candidate, candidate.model))

@@ -381,8 +381,7 @@ class PlannedRun(SealedRun):
         self._ticked.set()
         self._ticked.clear()
         is_heard = ledger.own == stated and node.documents.is_spread
-        received = sealer.copies.received_values
-        return sealer.departure.reason(received, node.clock(), is_heard=is_heard)
+        return sealer.departure.reason(node.clock(), is_heard=is_heard)
 
     def _fail(self, why: str) -> None:
         """Fall silent without asking for an end; a loop's own thread raises the error."""

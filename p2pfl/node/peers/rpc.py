@@ -90,7 +90,7 @@ _AGE_BYTES = 8
 _INCOMPATIBLE = (Reason.SWARM, Reason.LAYOUT, Reason.SELF, Reason.VERSION)
 _WITH_SETTINGS = Exchange, Pull, Probe, Ack
 _WITH_TIME = Exchange, Flow, CatchUp, Cancelled, Model
-_WHILE_MOVING_S = {ShareUpdates: 300.0, Sync: 30.0}
+_WHILE_MOVING_S = {ShareUpdates: 300.0, CopyModel: 300.0, Sync: 30.0}
 """These requests may outlast their timeout by so much, as long as their bytes move."""
 _REASON_OF_ERROR = {PeerForeign: Reason.KEY, PeerUntimely: Reason.CLOCK}
 _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {

@@ -26,6 +26,7 @@ class Step(Enum):
 
     FRESH = auto()
     NEXT_DRAFT = auto()
+    AGAIN = auto()
     FINAL = auto()
 
 
@@ -48,7 +49,7 @@ class Proposer:
         if sealing.seals.number > self._sealed_number:
             self._sealed_number, self._timeout_s = sealing.seals.number, _FIRST_TIMEOUT_S
         if (proposal := self._own_open_proposal()) is not None:
-            if situation.now - self._proposed_at <= self._timeout_s:
+            if sealing.waited_s(self._proposed_at, situation.now) <= self._timeout_s:
                 is_answered = len(ledger.answers(proposal.candidate)) == len(signers)
                 return Step.NEXT_DRAFT if proposal.drafts and is_answered else None
             self._timeout_s *= 2
@@ -57,7 +58,9 @@ class Proposer:
                 return None
             if sealing.seals.better() and sealing.seconds_in_phase < _FIRST_TIMEOUT_S:
                 return None  # its model is on the way
-            return Step.FRESH if sealing.last_seal() is None else Step.FINAL
+            if sealing.last_seal() is not None:
+                return Step.FINAL
+            return Step.AGAIN if proposal and self._may_be_on_its_way(proposal) else Step.FRESH
         # A site that is alone has no traffic by which sealing could be paced.
         traffic_bytes = situation.traffic_bytes if len(signers) > 1 else math.inf
         is_due = sealing.pace.is_due(situation.steps, traffic_bytes, situation.now)
@@ -78,7 +81,7 @@ class Proposer:
         )
 
     def next_draft(self, draft: Candidate, model: bytes) -> Candidate:
-        """Return the candidate for `Step.NEXT_DRAFT`, which differs only in its weights."""
+        """Return the candidate for `Step.NEXT_DRAFT`, or with its own weights for `Step.AGAIN`."""
         self._proposed_at = self._sealing.situation.now
         return replace(draft, number=self._sealing.ledger.next_number(), model=model)
 
@@ -102,6 +105,20 @@ class Proposer:
         from p2pfl.core.results.ancestry import ancestry_facts
 
         return *of_run, *ancestry_facts(candidate, sealing.ledger.own.result), *of_plan
+
+    def _may_be_on_its_way(self, proposal: Proposal) -> bool:
+        """Whether a site may still be fetching the run's last model, unseen, as from a relay.
+
+        Other weights would make it begin anew, and nobody has trained since these were frozen.
+        In robust mode a site also stays silent about a model that is too far from its own.
+        """
+        sealing, candidate = self._sealing, proposal.candidate
+        ledger, situation = sealing.ledger, sealing.situation
+        if ledger.is_robust or situation.planned or candidate.ending:
+            return False
+        is_last = situation.now - self._proposed_at <= sealing.seconds_in_phase
+        silent = {site.node for site in candidate.sites} - {ledger.me, *ledger.answers(candidate)}
+        return is_last and candidate.layout == ledger.own.layout and bool(silent)
 
     def _own_open_proposal(self) -> Proposal | None:
         """This node's proposal, as long as it can still be sealed."""

@@ -12,6 +12,7 @@ for nothing. `proposer.py` has the decisions that only the proposer takes.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -75,6 +76,7 @@ class Situation:
         now, today: monotonic seconds, and Unix seconds.
         planned: None unless it trains by epochs.
         can_store: its last attempt to store a sealed model has not failed.
+        copied_at: when a copy of a model, to or from it, last got further.
     """
 
     age: int
@@ -89,6 +91,7 @@ class Situation:
     today: float
     planned: Planned | None = None
     can_store: bool = True
+    copied_at: float = -math.inf
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,7 +302,8 @@ class Sealing:
         return is_of_all and self.plateau.is_reached and self.pace.is_settled(self.situation.steps)
 
     def _give_up_on_silent(self) -> None:
-        is_late = self.seconds_in_phase > max(self.terms.wait_s, _SILENT_MIN_S)
+        waited_s = self.waited_s(self._phase_since, self.situation.now)
+        is_late = waited_s > max(self.terms.wait_s, _SILENT_MIN_S)
         if self.phase is Phase.ENDING and is_late:
             self.attendance.silent |= self._unanswered().keys() - {self.ledger.me}
             self._phase_since = self.situation.now
@@ -319,6 +323,13 @@ class Sealing:
     def has_wanted_seal(self) -> bool:
         """Whether the seal of `ask_for_seal` is made."""
         return self.seals.number >= self.ledger.own.wants
+
+    def waited_s(self, since: float, now: float) -> float:
+        """How long a wait for others has lasted; it begins anew while a model's copy gets further.
+
+        In robust mode it does not, or a hostile member could hold up the end by copying slowly.
+        """
+        return now - (since if self.ledger.is_robust else max(since, self.situation.copied_at))
 
     def _reason_to_end(self) -> str:
         """Say why the run is to end now; empty while it goes on."""

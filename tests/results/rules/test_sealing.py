@@ -109,6 +109,9 @@ class Swarm:
                 candidate = proposer.fresh_candidate(
                     self.now.to_bytes(32), trainers, site.situation.age
                 )
+            case Step.AGAIN:
+                before = site.ledger.own.proposal.candidate
+                candidate = proposer.next_draft(before, before.model)
             case Step.FINAL:
                 candidate = proposer.final_candidate()
             case _:
@@ -151,6 +154,19 @@ def test_after_any_site_returns_the_next_seal_waits_until_its_data_are_learnt_ag
     assert other.seals.best == first
     swarm.work(10)
     assert other.seals.best != first
+
+
+def test_the_last_model_stays_the_same_while_a_site_may_be_fetching_it_from_a_relay():
+    swarm = Swarm(*LISTED)
+    north, _, west = swarm.sites
+    north.finish("it is time")
+    swarm.work(1, silent=west)
+    first = north.ledger.own.proposal.candidate
+    for _ in range(4):
+        swarm.work(40, silent=west)
+    assert north.ledger.own.proposal.candidate.number > first.number
+    final = swarm.work_until_ended()
+    assert (final.is_complete, final.candidate.model) == (True, first.model)
 
 
 def test_the_plateau_comes_when_it_was_expected():
