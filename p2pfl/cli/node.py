@@ -22,6 +22,7 @@ from p2pfl.cli.help_sections import NodeCommand
 from p2pfl.cli.options import (
     INTERRUPTED,
     PARTIAL,
+    UserPath,
     allow_code,
     gc_slowed,
     quiet_option,
@@ -138,6 +139,7 @@ Examples:
 @click.option(
     "--config",
     "config_file",
+    type=UserPath(),
     metavar="FILE",
     help="TOML file with any of these options; the command line overrides it.",
 )
@@ -155,7 +157,7 @@ Examples:
     is_flag=True,
     help="Print how the table was read, all that is shared, and the protocol's figures.",
 )
-@click.option("--network", type=click.Path(path_type=Path), hidden=True, help="For experiments.")
+@click.option("--network", type=UserPath(path_type=Path), hidden=True, help="For experiments.")
 def node(
     config_file: str | None,
     settings: tuple[str, ...],

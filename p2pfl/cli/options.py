@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import math
+import os
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,7 +17,7 @@ import click
 from p2pfl import product_loader
 from p2pfl.cli.completion import state_dirs
 from p2pfl.errors import ConfigError
-from p2pfl.support.files import read_bounded
+from p2pfl.support.files import read_bounded, user_path, user_text_path
 from p2pfl.support.system import stop_signals
 from p2pfl.support.toml import parse_toml
 
@@ -154,7 +155,7 @@ def read_config(path: str | Path | None) -> dict[str, Any]:
         ConfigError: it cannot be read, or is not TOML.
     """
     try:
-        return {} if path is None else parse_toml(read_bounded(Path(path)))
+        return {} if path is None else parse_toml(read_bounded(user_path(path)))
     except OSError as error:
         fix = "give the path of a TOML file"
         raise ConfigError(f"--config {path}: {error.strerror}; {fix}") from None
@@ -170,6 +171,14 @@ def layout_of(task: str, swarm: str | None) -> str:
         raise ConfigError(f"the model of {task} depends on all sites' tables; leave --task out")
     learner = build_learner(find_task(task, allow_code=True), swarm=swarm or "default", seed=0)
     return learner.layout.digest
+
+
+class UserPath(click.Path):
+    """The type of every path on the command line; a shell leaves the `~` of `--out=~/x` alone."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Expand a leading `~`, and then check the path."""
+        return super().convert(user_text_path(os.fspath(value)), param, ctx)
 
 
 class FloatRange(click.FloatRange):

@@ -14,6 +14,7 @@ from pydantic import (
 
 from p2pfl.config.base import Count, Frozen, NonNegative, Positive
 from p2pfl.config.node import NodeConfig
+from p2pfl.config.paths import UserPath, check_not_misplaced
 
 MEDIA_KEYS = ("image_folder", "image_model", "text_model", "backbones", "embedding_cache")
 """The keys of a `TableConfig` that concern images and texts alone."""
@@ -55,9 +56,8 @@ class TableConfig(Frozen):
         None, description="the code page of a text file that is not Unicode; by default a guess"
     )
     sheet: str | None = Field(None, description="the sheet of a workbook, by name")
-    image_folder: str | None = Field(
+    image_folder: UserPath | None = Field(
         None,
-        min_length=1,
         description="folder of the images that a table names; by default that of the table",
     )
     layout: str | None = Field(
@@ -78,23 +78,20 @@ class TableConfig(Frozen):
         description="the backbone for texts, by its hub name or folder, or hashed; by default a "
         "multilingual MiniLM, and hashed without the extra `media`",
     )
-    backbones: str | None = Field(
-        None, min_length=1, description="folder from `p2pfl backbones`, in place of a download"
+    backbones: UserPath | None = Field(
+        None, description="folder from `p2pfl backbones`, in place of a download"
     )
-    embedding_cache: str | None = Field(
+    embedding_cache: UserPath | None = Field(
         None,
-        min_length=1,
         description="folder in which embeddings are kept; by default in the state directory",
     )
-    spec: str | None = Field(
+    spec: UserPath | None = Field(
         None,
-        min_length=1,
         description="file from `p2pfl spec` that pins the preprocessing; without it the sites "
         "agree on one by themselves",
     )
-    outline: str | None = Field(
+    outline: UserPath | None = Field(
         None,
-        min_length=1,
         description="spec file of which only the label, the classes and the columns count; "
         "`p2pfl join` writes it from the study",
     )
@@ -138,7 +135,7 @@ NO_TASK = "(no data)"
 class DeviceConfig(NodeConfig):
     """A node on a real device: what `p2pfl node` takes, as options or from a TOML file."""
 
-    task: str = Field(min_length=1, description="built-in name, or path of a table or task file")
+    task: UserPath = Field(description="built-in name, or path of a table or task file")
     no_data: bool = Field(
         False,
         description="be a member without data, which needs no task: it mixes and keeps the model "
@@ -147,8 +144,8 @@ class DeviceConfig(NodeConfig):
     table: TableConfig = TableConfig()
     bind: str = Field(
         "",
-        description="address to listen on; empty means all, IPv4 and IPv6, unless the only "
-        "interface is lo",
+        description="address to listen on; empty means those of the chosen interfaces, or else "
+        "all, IPv4 and IPv6",
     )
     port: int = Field(0, ge=0, le=65_535, description="port to listen on; 0 takes any free one")
     advertise: str | None = Field(
@@ -160,28 +157,24 @@ class DeviceConfig(NodeConfig):
     mdns: bool = Field(True, description="find peers, and be found, by multicast DNS")
     interfaces: tuple[str, ...] = Field(
         (),
-        description="network interfaces or addresses for mDNS; empty means all real ones. With lo "
-        "alone, the node also listens only on loopback",
+        description="network interfaces or addresses to listen on, beside loopback, and for mDNS; "
+        "empty means listening on all, and mDNS on the real ones",
     )
-    key_file: str | None = Field(
+    key_file: UserPath | None = Field(
         None,
-        min_length=1,
         description="file with the swarm's key; without it, or cert, anybody on "
         "the network may join",
     )
-    cert: str | None = Field(
+    cert: UserPath | None = Field(
         None,
-        min_length=1,
         description="this node's certificate in a strict swarm, from `p2pfl cert issue`",
     )
-    swarm_cert: str | None = Field(
+    swarm_cert: UserPath | None = Field(
         None,
-        min_length=1,
         description="the strict swarm's swarm.crt; `cert` must be issued under it",
     )
-    roster: str | None = Field(
+    roster: UserPath | None = Field(
         None,
-        min_length=1,
         description="file that lists the sites of secure sums; the node then gossips nothing, and "
         "answers only the questions that all of them approve",
     )
@@ -190,19 +183,18 @@ class DeviceConfig(NodeConfig):
     )
     change_protection: bool = Field(
         False,
-        description="allow this start to drop or replace the key, certificate, epsilon or roster "
-        "that the state directory had; give it once",
+        description="allow this start to drop or replace the key, certificate, epsilon, roster, "
+        "denials, addresses or limits that the state directory had; give it once",
     )
     deny: tuple[str, ...] = Field(
         (), description="nodes that this node refuses: an id, or a known member's name or short id"
     )
-    deny_list: str | None = Field(
+    deny_list: UserPath | None = Field(
         None,
-        min_length=1,
         description="file of refused node ids or of revocations (`p2pfl cert revoke`); reloaded "
         "when it changes",
     )
-    state_dir: str | None = Field(
+    state_dir: UserPath | None = Field(
         None, description="directory for key, identity, checkpoints and journal"
     )
     kept_models_bytes: NonNegative | None = Field(
@@ -214,8 +206,8 @@ class DeviceConfig(NodeConfig):
         True,
         description="serve the web page at the node's port; JSON and metrics are served either way",
     )
-    tensorboard: str | None = Field(
-        None, min_length=1, description="directory for TensorBoard scalars of this node"
+    tensorboard: UserPath | None = Field(
+        None, description="directory for TensorBoard scalars of this node"
     )
     shard: str | None = Field(
         None, description="I/N: train on the I-th of N parts of the data, as in 1/3"
@@ -267,6 +259,12 @@ class DeviceConfig(NodeConfig):
             values.get("no_data") or values.get("roster")
         )
         return {"task": NO_TASK} | values if is_without_data else values
+
+    @field_validator("state_dir", mode="before")
+    @classmethod
+    def _is_where_it_is_meant(cls, given: object) -> object:
+        check_not_misplaced(given)
+        return None if given == "" else given
 
     @field_validator("device")
     @classmethod

@@ -15,6 +15,18 @@ FILE_BYTES = 2**26
 NO_PERMISSION = "cannot be read: no permission; run as the user who owns it, or change its owner"
 
 
+def user_path(given: str | os.PathLike[str]) -> Path:
+    """Return a path as the user means it: a leading `~` is a home directory, as in a shell."""
+    path = Path(os.path.expanduser(given))  # noqa: PTH111 (pathlib raises for an unknown user)
+    # pathlib drops the dot of `./~`, which would then be expanded the next time
+    return path.absolute() if str(path).startswith("~") else path
+
+
+def user_text_path(given: str) -> str:
+    """As `user_path`, for a text that may also be a name; one without a `~` stays as it is."""
+    return str(user_path(given)) if str(Path(given)).startswith("~") else given
+
+
 def no_permission(path: Path | str) -> str:
     """Say that a file of a node may not be read, which is no sign of damage."""
     return f"{path} {NO_PERMISSION}"
