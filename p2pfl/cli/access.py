@@ -76,11 +76,12 @@ def saved_credentials(state_dir: Path) -> Credentials | None:
     from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
     from p2pfl.storage.protection import certificate_of
+    from p2pfl.support.files import read_user_text
 
     if (cert := certificate_of(state_dir)) is not None:
         return observer(key=None, key_file=None, cert=cert, state_dir=str(state_dir))
     try:
-        key = Invitation.parse(str(state_dir / INVITATION_FILE)).key
+        key = Invitation.parse(read_user_text(state_dir / INVITATION_FILE, "invitation")).key
     except ConfigError:
         return None
     return Credentials.observer(key) if key else None

@@ -47,6 +47,7 @@ _PROBES = ("--set", "membership.probe_interval_s=0.5", "--set", "membership.prob
 def key(tmp_path: Path) -> tuple[SwarmKey, str]:
     """A swarm key, and the file that it lies in."""
     drawn, file = SwarmKey.new(), tmp_path / "swarm.key"
+    file.touch(0o600)
     file.write_text(drawn.text.lower().replace("-", " ") + "\n")
     file.chmod(0o600)
     return drawn, str(file)

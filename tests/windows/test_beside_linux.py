@@ -33,6 +33,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 def test_applications_gossip_over_tls_before_and_after_a_kill(start, tmp_path):
+    (tmp_path / "key").touch(0o600)
     (tmp_path / "key").write_text(SwarmKey.new().text)
     linux = start("linux", "-c", APPLICATION, "linux", "1/2")
     windows = start("windows", "-c", APPLICATION, "windows", "2/2")

@@ -18,7 +18,6 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -40,8 +39,9 @@ from p2pfl.lan.credentials.keys import (
     kind_of,
     read_key_file,
 )
+from p2pfl.lan.credentials.secret_files import check_private
 from p2pfl.support.atomic_write import atomic_write
-from p2pfl.support.files import read_user_text
+from p2pfl.support.files import read_user_text, user_path
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
@@ -118,24 +118,24 @@ class Access:
                     "--cert and a key exclude each other: members of a strict swarm have no key"
                 )
             swarm_key = (
-                SwarmKey.parse(key) if key is not None else SwarmKey.load(Path(str(key_file)))
+                SwarmKey.parse(key) if key is not None else SwarmKey.load(user_path(str(key_file)))
             )
             return cls(swarm_key, tag=swarm_key.tag)
         if cert is None:
             return cls()
         from p2pfl.lan.credentials.certificates import Chain, read_pem
 
-        found = Chain.read(Path(cert))
+        found = Chain.read(user_path(cert))
         if swarm_cert is not None:
             (swarm,) = read_pem(
-                Path(swarm_cert), 1, "swarm.crt that `p2pfl key new --strict` wrote"
+                user_path(swarm_cert), 1, "swarm.crt that `p2pfl key new --strict` wrote"
             )
             if swarm != found.authority:
                 raise ConfigError(
                     f"certificate {cert} does not belong to the swarm of {swarm_cert}; have it "
                     "issued with that swarm's admission key, or give the matching swarm.crt"
                 )
-        return cls(None, Path(cert), found.tag)
+        return cls(None, user_path(cert), found.tag)
 
     def credentials(self, key: NodeKey, *, allow_read_only: bool = False) -> Credentials:
         """Build the TLS credentials of a node.
@@ -201,13 +201,17 @@ class Invitation:
         """Parse an invitation, given as text or as the path of a file.
 
         Raises:
-            ConfigError: the text is mistyped, truncated, or not an invitation.
+            ConfigError: the text is mistyped, truncated, or not an invitation; or others can read
+                the key in its file.
         """
-        if kind_of(given) is None:
-            with suppress(OSError):  # too long for a file name
-                given = _read_file(Path(given)) if Path(given).is_file() else given
+        file = None
+        if kind_of(given) is None and os.path.isfile(path := user_path(given)):
+            file, given = path, _read_file(path)
         if kind_of(given) is not STUDY:
-            return cls._unpack(decode(INVITATION, given))
+            found = cls._unpack(decode(INVITATION, given))
+            if file is not None and found.key is not None:
+                check_private(file)
+            return found
         first, _, text = study_text(given).partition("\n")
         found = cls._unpack(decode(STUDY, first))
         if not found.swarm.endswith(f"-{study_digest(text)}"):

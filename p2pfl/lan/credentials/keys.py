@@ -13,7 +13,6 @@ reach logs.
 from __future__ import annotations
 
 import hashlib
-import logging
 import os
 import re
 import secrets
@@ -33,11 +32,10 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.credentials.secret_files import check_private
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import open_nonblocking, read_user_text
 from p2pfl.support.system import is_open_to_others
-
-log = logging.getLogger(__name__)
 
 NODE_KEY = "node.key"
 NODE_DIGITS = 32
@@ -155,19 +153,7 @@ def read_key_file(path: Path) -> str:
     lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
     if not lines:
         raise ConfigError(f"key file {path} holds no key; expected p2pfl-...")
-    if _can_others_read(path):
-        # only a warning: FAT file systems, as on USB sticks, have no permissions
-        log.warning("others on this device can read key file %s; `chmod 600 %s`", path, path)
     return _unwrapped(lines)
-
-
-def _can_others_read(path: Path) -> bool:
-    mode = path.stat().st_mode
-    credentials = os.environ.get("CREDENTIALS_DIRECTORY")
-    if credentials and path.resolve().parent == Path(credentials).resolve():
-        # systemd lets its service in by an ACL, whose mask shows as the bits of the group
-        mode &= ~stat.S_IRWXG
-    return is_open_to_others(mode)
 
 
 def _unwrapped(lines: list[str]) -> str:
@@ -221,13 +207,15 @@ class SwarmKey:
         """Read a key from a file.
 
         Raises:
-            ConfigError: it cannot be read, is of another kind, or has a typo.
+            ConfigError: it cannot be read, is of another kind, has a typo, or others can read it.
         """
         text = read_key_file(path)
         try:
-            return cls.parse(text, kind)
+            key = cls.parse(text, kind)
         except ConfigError as error:
             raise ConfigError(f"key file {path}: {error}") from None
+        check_private(path)
+        return key
 
     @cached_property
     def authority(self) -> Ed25519PrivateKey:

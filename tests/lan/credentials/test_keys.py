@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -94,7 +95,7 @@ def test_key_text_and_tag_are_stable_and_repr_hides_the_secret() -> None:
 
 
 @needs_posix
-def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
+def test_a_key_file_may_have_comments_and_is_refused_if_others_can_read_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     key, file = SwarmKey.new(), tmp_path / "swarm.key"
@@ -103,25 +104,25 @@ def test_a_key_file_may_have_comments_and_is_warned_of_if_others_can_read_it(
     assert SwarmKey.load(file) == key
     assert caplog.text == ""
     file.chmod(0o644)
-    assert SwarmKey.load(file) == key
-    assert "chmod 600" in caplog.text
+    with pytest.raises(ConfigError, match=r"mode 0644, others could read it.*chmod 600"):
+        SwarmKey.load(file)
 
 
 @needs_posix
 @pytest.mark.parametrize(
-    ("folder", "mode", "is_warned"),
+    ("folder", "mode", "is_refused"),
     [("credentials", 0o440, False), ("credentials", 0o444, True), ("other", 0o440, True)],
 )
 def test_the_acl_of_a_systemd_credential_is_not_taken_for_a_group(
-    tmp_path, monkeypatch, caplog, folder, mode, is_warned
+    tmp_path, monkeypatch, folder, mode, is_refused
 ):
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path / "credentials"))
     file = tmp_path / folder / "swarm.key"
     file.parent.mkdir()
     file.write_text(SwarmKey.new().text)
     file.chmod(mode)
-    SwarmKey.load(file)
-    assert ("others on this device can read" in caplog.text) == is_warned
+    with pytest.raises(ConfigError, match="others could read") if is_refused else nullcontext():
+        SwarmKey.load(file)
 
 
 @pytest.mark.parametrize(
