@@ -6,7 +6,7 @@
 - Quiet hours: no training, and exchanges get `Busy` until they end. Probes, pulls and
   `QueryOutcome` are served as usual.
 - Data plan: own cycles and exchanges wait for their share of it. Peers are asked to leave the
-  exchanges to this node, and to probe it rarely.
+  exchanges to this node, and to probe it rarely; `peers/metered_syncs.py` covers documents.
 - Battery or CPU load: no training, hence no own exchanges. Incoming ones are served, which takes
   milliseconds and keeps the model fresh.
 - A pause by the node's program: no training, and an exchange now and then.
@@ -146,12 +146,18 @@ class Throttle:
         if self.plan is not None and self.can_afford(0):
             self.plan.spread()
 
+    @property
+    def contact_every_s(self) -> float:
+        """The interval at which round trips take a tenth of the data plan's pace; else 0."""
+        if self.plan is None:
+            return 0.0
+        return 10 * (_ROUND_TRIP_BYTES + _HANDSHAKE_BYTES) / self.plan.rate_bytes_per_s
+
     def may_contact(self, purpose: str) -> bool:
         """Whether a probe or a search is due; with a data plan each gets a tenth of the pace."""
         if self.plan is None:
             return True
-        every_s = 10 * (_ROUND_TRIP_BYTES + _HANDSHAKE_BYTES) / self.plan.rate_bytes_per_s
-        if self._clock() - self._contacted_at.get(purpose, -math.inf) < every_s:
+        if self._clock() - self._contacted_at.get(purpose, -math.inf) < self.contact_every_s:
             return False
         self._contacted_at[purpose] = self._clock()
         return self.can_afford(0)

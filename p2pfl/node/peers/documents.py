@@ -4,7 +4,7 @@ Documents are how nodes agree on a layout, so they cross layouts, though never s
 request both pushes and pulls: it is enough that one of two nodes can connect to the other.
 
 A node syncs with each new peer, unless that one has begun a sync itself, with a few peers after
-every change, and otherwise rarely.
+every change, and otherwise rarely. A member with a data plan is spared those last syncs.
 A host cannot call its members, so its packets to them say when it has a change.
 """
 
@@ -14,7 +14,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
@@ -32,6 +32,9 @@ from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor
+
+if TYPE_CHECKING:
+    from p2pfl.node.peers.metered_syncs import MeteredSyncs
 
 _TICK_S = 0.25
 _FANOUT = 3
@@ -93,6 +96,7 @@ class DocumentGossip:
     _told: set[str] = field(default_factory=set)
     """The addresses of those that have the latest change: the peer that brought it, and a few."""
     _idle_since: float = -math.inf
+    _metered: MeteredSyncs | None = None
 
     def __post_init__(self) -> None:
         self.rng = self.rng.spawn(1)[0]  # so that syncs change no other draw of the node
@@ -108,6 +112,17 @@ class DocumentGossip:
             is_wanted=lambda author: not self.trust.is_banned(author),
             is_authentic=self._is_authentic,
         )
+        if self.rpc.throttle.plan is not None:
+            from p2pfl.node.peers.metered_syncs import MeteredSyncs  # most nodes have no plan
+
+            self._metered = MeteredSyncs(
+                me=self.me,
+                store=self.store,
+                throttle=self.rpc.throttle,
+                clock=self.clock,
+                limit=self.config.limits.max_peers,
+            )
+            self.rpc.invites_syncs = self._metered.invites
 
     def activate(self, saved: Iterable[Document] | None = None) -> None:
         """Have the node start syncs when it runs, with the documents of its last start."""
@@ -168,6 +183,8 @@ class DocumentGossip:
 
     def on_request(self, sender: str, request: Sync) -> Synced:
         """Take a request's pieces, and reply with what its sender lacks."""
+        if self._metered and request.digest == self.store.digest():
+            self._metered.on_needless_request(sender)
         theirs = self._receive(sender, request)
         digest = self.store.digest()
         if digest == request.digest:
@@ -218,10 +235,17 @@ class DocumentGossip:
         elif untold and len(self._told) <= _FANOUT:
             candidates, count = untold, min(most, _FANOUT + 1 - len(self._told))
         elif now - self._idle_since >= min(idle_s, self.hurried_s):
-            candidates, count = free, 1
+            spared = self.peers.metered if self.hurried_s == math.inf else {}
+            # a member with a data plan gets a change that may have passed it by, but is not polled
+            candidates = [at for at in free if peers[at] not in spared or peers[at] not in equal]
+            count = 1
         else:
             return []
-        if not self.rpc.throttle.may_contact("documents"):
+        if self._metered and equal:
+            self._metered.on_equal()
+        if self._metered and self._metered.must_push():
+            count = 1
+        elif not self.rpc.throttle.may_contact("documents"):
             return []
         self._idle_since = now
         drawn = self.rng.permutation(len(candidates))[:count]

@@ -163,6 +163,7 @@ class Rpc:
         puts_off: returns whether an exchange whose riders were read must be repeated later.
         is_of_other_run: returns whether a run keeps its weights from a member.
         announced: the capabilities that this node announces.
+        invites_syncs: returns whether a member is told of the capability for documents.
         settings: those of its peers' models.
     """
 
@@ -190,6 +191,7 @@ class Rpc:
     shuns: Callable[[str], bool] = lambda peer: False
     puts_off: Callable[[Packet], bool] = lambda request: False
     is_of_other_run: Callable[[str], bool] | None = None
+    invites_syncs: Callable[[str], bool] = lambda peer: True
     settings: PeerSettings = field(init=False)
     _addresses: ContactBackoff = field(init=False)
     _hosts: ContactBackoff = field(init=False)
@@ -238,8 +240,11 @@ class Rpc:
                 self._sync_status_due = self.clock() + self.config.membership.probe_interval_s
         status = None if is_brief else self.status
         limit = self.config.membership.rumours_per_message
+        capabilities = self.announced | (_NO_DATA if self.learner.awaits_data else 0)
         if is_metered := self.throttle.plan is not None:
             self.throttle.on_round_trip(has_handshake=self.transport.authenticates)
+            if to and not self.invites_syncs(to):
+                capabilities &= ~Capability.DOCUMENTS.value
         return Packet(
             swarm=self.config.swarm,
             layout=self.layout.digest,
@@ -264,7 +269,7 @@ class Rpc:
             digests=trust.digests_for(to) if to and trust.signer and payload_of(body) else (),
             revocations=trust.sample_revocations() if trust.denied else (),
             statuses=status.piggyback(to, body) if to and status else (),
-            capabilities=self.announced | (_NO_DATA if self.learner.awaits_data else 0),
+            capabilities=capabilities,
             extensions=extensions,
             body=body,
         )
