@@ -450,8 +450,8 @@ def _open_transport(
         with suppress(OSError, ValueError, NetworkError):
             port = int(port_file.read_text(encoding="ascii"))
             if 1024 <= port < 65536:
-                return HttpTransport(bind, port, *arguments)
-    return HttpTransport(bind, config.port, *arguments)
+                return HttpTransport(bind, port, *arguments, interfaces=config.interfaces)
+    return HttpTransport(bind, config.port, *arguments, interfaces=config.interfaces)
 
 
 async def _renew_certificate(credentials: Credentials) -> None:

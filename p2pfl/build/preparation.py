@@ -20,11 +20,12 @@ from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.build.role import MakeLearner, Role, products
 from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.core.wire import wire
-from p2pfl.errors import ConfigError, StateError
+from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.discovery import advertising
+from p2pfl.lan.interfaces import survey
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
 from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.learning.user_code import unreceived
@@ -199,6 +200,11 @@ def check_options(config: DeviceConfig) -> None:
     if config.deny_list is not None:
         revocations.read(Path(config.deny_list))
     StaticPeers(config.peers)
+    if config.interfaces and not (config.mdns or config.bind):  # or mDNS says so
+        try:
+            survey(config.interfaces)
+        except NetworkError as error:
+            log.warning("the node waits for an interface: %s", error)
     if config.advertise is not None:
         advertising.check_advertised(config.advertise)
     if config.tensorboard is not None:

@@ -21,7 +21,7 @@ from aiohttp import hdrs, web
 
 from p2pfl.dashboard.server import HEADERS, Handler, error_response
 from p2pfl.lan.transport.browsers import refusal
-from p2pfl.lan.transport.listener import listen
+from p2pfl.lan.transport.sockets import listen
 
 _SECRET_BYTES = 16
 _SHUTDOWN_S = 0.2

@@ -67,10 +67,10 @@ from p2pfl.lan.transport.listener import (
     abort,
     address_group,
     holder_to_evict,
-    listen,
     plain_host,
 )
 from p2pfl.lan.transport.outgoing import Outgoing, connection_error, drop_frames
+from p2pfl.lan.transport.sockets import ListeningSockets
 from p2pfl.ports import REQUEST_PROGRESS, Relay, Service, Traffic, held
 from p2pfl.support.text import json_text
 
@@ -110,7 +110,7 @@ class HttpTransport:
     """The HTTP server and client of one node.
 
     Args:
-        bind: address to listen on; "" means every address, IPv4 and IPv6.
+        bind: address to listen on; "" means those of `interfaces`, or else all, IPv4 and IPv6.
         port: the listening port.
         limits: bounds on the resources that peers can use.
         advertised: the public `host:port`, if it differs from the listening address. Of a name
@@ -118,9 +118,10 @@ class HttpTransport:
         credentials: enable mutual TLS; None in an open swarm.
         mounts: additional routes.
         wall: returns Unix seconds, for certificate expiry.
+        interfaces: names or addresses; see `ListeningSockets`.
 
     Attributes:
-        address: where others reach this node; the host is unspecified if it listens everywhere.
+        address: where others reach this node; the host is unspecified if it has several.
         port, listening: where it listens; the latter as `host:port`.
         proxy: for TLS connections to peers outside the LAN; set it before `serve`.
         is_banned: blocks TLS connections to and from a node; set it before `serve`. Packets of
@@ -138,6 +139,7 @@ class HttpTransport:
         credentials: Credentials | None = None,
         mounts: Sequence[Mount] = (),
         wall: Wall = time.time,
+        interfaces: Sequence[str] = (),
     ) -> None:
         self.traffic = Traffic()
         self.limits = limits
@@ -154,9 +156,9 @@ class HttpTransport:
             name, public_port = parse(advertised)
             self.names.add(name.lower().rstrip("."))
             public = canonical(advertised) if numeric_host(name) else join(_ANY_HOST, public_port)
-        self._socket = listen(bind, port)
-        host, self.port = self._socket.getsockname()[:2]
-        self.listening = join(host, self.port)
+        self._sockets = ListeningSockets(bind, port, interfaces)
+        self.port = self._sockets.port
+        self.listening = join(self._sockets.host, self.port)
         self.address = public or self.listening
         self._session: aiohttp.ClientSession | None = None
         self._outgoing: Outgoing | None = None
@@ -168,8 +170,8 @@ class HttpTransport:
         return self.credentials is not None
 
     def close(self) -> None:
-        """Close the listening socket; idempotent."""
-        self._socket.close()
+        """Close the listening sockets; idempotent."""
+        self._sockets.close()
 
     @asynccontextmanager
     async def serve(self, service: Service) -> AsyncIterator[None]:
@@ -184,7 +186,7 @@ class HttpTransport:
             mount(app, service, listener)
         self._outgoing = Outgoing(*trust, self.proxy)
         connect_s = _CONNECT_S if self.credentials is None else _CONNECT_TLS_S
-        async with listener.serve(app, self._socket):
+        async with listener.serve(app, self._sockets):
             try:
                 async with aiohttp.ClientSession(
                     connector=self._outgoing,

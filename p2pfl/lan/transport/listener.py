@@ -32,11 +32,12 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core.limits import RateLimiter, put_bounded
-from p2pfl.errors import NetworkError, PeerError, WireError
+from p2pfl.errors import PeerError, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.transport.bodies import CHUNK_BYTES, transfer_timeout_s
 from p2pfl.lan.transport.outgoing import IS_BANNED, drop_frames, handshake_failure
 from p2pfl.lan.transport.readiness import Readiness
+from p2pfl.lan.transport.sockets import ListeningSockets
 from p2pfl.machine.forks import close_on_fork
 from p2pfl.machine.worker import background
 from p2pfl.ports import Service
@@ -80,12 +81,11 @@ BUFFER_BYTES = 1 << 17
 """Read-ahead for a body; aiohttp buffers up to twice this much."""
 
 _SILENT_MIN, _BURST_S, _EVERY_S = 8, 0.25, 1.0
-_BACKLOG, _ACCEPT_BATCH, _ADMIT_BATCH, _PAUSE_S = 256, 64, 4, 0.25
+_ACCEPT_BATCH, _ADMIT_BATCH, _PAUSE_S = 64, 4, 0.25
 _FIELDS, _FIELD_BYTES, _LINE_BYTES = 40, 4096, 1024
 _KEEPALIVE_S, _LINGER_S, _SHUTDOWN_S = 75.0, 2.0, 1.0
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _TLS_HANDSHAKE = b"\x16"
-_EVERYWHERE = "0.0.0.0"  # noqa: S104 (a node is meant to be reached; --bind narrows it)
 
 _EXPIRED = "its certificate expired after it connected"
 _READ_ONLY = "has a read-only certificate and cannot take part"
@@ -97,39 +97,6 @@ _NOT_HTTPS = (
     f"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: {len(_KEYED) + 1}\r\n"
     f"Content-Type: text/plain\r\n\r\n{_KEYED}\n"
 ).encode()
-
-
-def listen(bind: str, port: int) -> socket.socket:
-    """Open a listening socket; an empty `bind` gives a dual-stack socket if IPv6 is available.
-
-    Raises:
-        NetworkError: the port is in use, or the address is not of this device.
-    """
-    host = bind or ("::" if socket.has_dualstack_ipv6() else _EVERYWHERE)
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    is_dual = not bind and family == socket.AF_INET6
-    try:
-        listening = socket.create_server(
-            (host, port), family=family, backlog=_BACKLOG, dualstack_ipv6=is_dual
-        )
-    except OSError as error:
-        if port and error.errno == errno.EADDRINUSE:
-            raise NetworkError(
-                f"port {port} is in use; give another --port, or 0 for any free one"
-            ) from None
-        if 0 < port < 1024 and error.errno == errno.EACCES:
-            raise NetworkError(
-                f"port {port} is not open to this user; give a --port from 1024 on, or the "
-                "capability CAP_NET_BIND_SERVICE (in a systemd unit: AmbientCapabilities)"
-            ) from None
-        reason = str(error.strerror).partition(" (")[0]
-        raise NetworkError(
-            f"cannot listen on {join(host, port)}: {reason}; give another --bind or --port "
-            "(without them: every address, any free port)"
-        ) from None
-    close_on_fork(listening)
-    listening.setblocking(False)
-    return listening
 
 
 @dataclass(eq=False, slots=True)
@@ -229,8 +196,8 @@ class Listener:
         self._readiness = Readiness()
 
     @asynccontextmanager
-    async def serve(self, app: web.Application, listening: socket.socket) -> AsyncIterator[None]:
-        """Serve `app` while the context is open, then close the socket."""
+    async def serve(self, app: web.Application, listening: ListeningSockets) -> AsyncIterator[None]:
+        """Serve `app` while the context is open, then close the sockets."""
         # a private logger at DEBUG level, so that the filter sees every record
         server_log = logging.Logger(f"{__name__}.server", logging.DEBUG)
         server_log.parent = log
@@ -251,7 +218,7 @@ class Listener:
         await runner.setup()
         assert runner.server is not None
         try:
-            accept = self._accept(listening, runner.server)
+            accept = listening.run(partial(self._accept, serve=runner.server))
             async with background(
                 accept=accept, connections=self._watch(), readiness=self._readiness.run()
             ):
