@@ -13,7 +13,7 @@ import pytest
 
 import p2pfl
 from p2pfl.core.privacy.budget import Budget
-from p2pfl.errors import LearnerError
+from p2pfl.errors import LearnerError, ProtectionError
 from p2pfl.storage import privacy_mark
 from tests.cli.commands import json_output, output
 from tests.storage.test_protection import TASK
@@ -55,11 +55,11 @@ class Site:
 
         return bisect(range(150_000), -DELTA, key=lambda n: minus_delta(n / 1e4)) / 1e4
 
-    async def start(self, *, stop_after=math.inf, next_run=False, **privacy):
+    async def start(self, *, stop_after=math.inf, next_run=False, may_change=True, **privacy):
         """Train to the end, or for so many releases; return the status."""
         privacy |= {"members": 1, "hours": 0, "directory": str(self.root / "budgets")}
         local = {"bind": "127.0.0.1", "mdns": False, "state_dir": self.state, "members": 1}
-        options = {"privacy": privacy, "next_run": next_run, "change_protection": True}
+        options = {"privacy": privacy, "next_run": next_run, "change_protection": may_change}
         last = len(self.sigmas) + stop_after
         loop, is_stopping = asyncio.get_running_loop(), threading.Event()
         reached = loop.create_future()
@@ -158,13 +158,15 @@ async def test_after_a_lost_ledger_neither_report_nor_export_claims_one(tmp_path
 
 
 @pytest.mark.slow
-async def test_an_older_copy_of_the_ledger_is_noticed_and_remembered(tmp_path, monkeypatch, caplog):
+async def test_an_older_copy_of_the_ledger_is_refused_and_remembered(tmp_path, monkeypatch, caplog):
     site = Site(tmp_path, monkeypatch, by_epochs=True)
     await site.start(epsilon=3, steps=8, stop_after=2)
     backup = shutil.copytree(tmp_path / "budgets", tmp_path / "backup")
     await site.start(epsilon=3, steps=8, stop_after=2)
     assert "older copy" not in caplog.text
     shutil.copytree(backup, tmp_path / "budgets", dirs_exist_ok=True)
+    with pytest.raises(ProtectionError, match="put back the newest ledger"):
+        await site.start(epsilon=3, steps=8, stop_after=2, may_change=False)
     await site.start(epsilon=3, steps=8, stop_after=2)
     status = await site.start(epsilon=3, steps=8)
     assert caplog.text.count("older copy") == 1

@@ -97,6 +97,10 @@ class Spending:
         lock = self.report.with_suffix(".lock")
         return os.access(lock, os.W_OK) and LockFile(lock).is_held_elsewhere()
 
+    def is_rolled_back(self, state_directory: Path) -> bool:
+        """Whether the node of this directory has seen a later version of the ledger."""
+        return ledger_count.is_rolled_back(state_directory, self.id, self.ledger)
+
 
 def spending(config: PrivacyConfig, label: str) -> Spending:
     """Return the budget with this label, or raise `StateError` if its ledger is damaged or gone."""

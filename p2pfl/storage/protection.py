@@ -1,10 +1,10 @@
 """How a state directory is protected, so that a forgotten option cannot expose its model or data.
 
-protection.json holds the kind of access, the fault model, the privacy settings and the roster of
-the latest start, and no secret. A start that has less, or that would send weights trained without
-noise under the guarantee, is refused unless `change_protection` asks for it, or a study's approval
-has accepted that very loss. Of a directory without the file, the invitation, task.json and the
-journal tell what they can.
+protection.json holds the kind of access, the fault model, the privacy settings, the roster and the
+`Restrictions` of the latest start, and no secret. A start that has less, or that would send weights
+trained without noise under the guarantee, is refused unless `change_protection` asks for it, or a
+study's approval has accepted that very loss. Of a directory without the file, the invitation,
+task.json and the journal tell what they can.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation
 from p2pfl.storage import journal, privacy_mark
 from p2pfl.storage.checkpoint_file import FROZEN
+from p2pfl.storage.garbled_keys import ungarbled
 from p2pfl.storage.identity import JOURNAL, QUESTIONS
+from p2pfl.storage.restrictions import Restrictions
 from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import no_permission, read_bounded
 from p2pfl.support.units import list_text
@@ -88,6 +90,7 @@ class Protection(BaseModel):
         privacy: the settings, with the budget's label and directory spelled out; None if unknown.
         ledger: the id of the budget's ledger; empty if unknown.
         roster: the node sends nothing of its rows but secure sums with these sites.
+        restrictions: the denials, addresses and limits; p2pfl 0.17 did not store them.
         mark: of the weights with which the node has started.
         changes: those that `change_protection` allowed, with their times.
     """
@@ -102,6 +105,7 @@ class Protection(BaseModel):
     privacy: PrivacyConfig | None = None
     ledger: str = ""
     roster: PinnedRoster | None = None
+    restrictions: Restrictions = Restrictions()
     mark: str = ""
     changes: tuple[str, ...] = ()
 
@@ -212,6 +216,7 @@ def protect(
     now = _of_start(config, access, budget, _pinned(roster, before.roster))
     marks = _marks(path, before)
     losses = _losses(path, before, now, config, roster, marks, is_old=stored is None)
+    losses += _rollback(path, budget)
     is_exposed = _EXPOSED in losses
     if not config.change_protection and (new := [one for one in losses if one.key not in accepted]):
         raise unapproved(_sentence(path, new)) if config.study else _refusal(path, new)
@@ -233,11 +238,6 @@ def protect(
         marks.add(privacy_mark.UNKNOWN)
     if budget is not None and budget.is_rolled_back(path):
         marks.add(privacy_mark.UNKNOWN)
-        log.warning(
-            "the ledger of '%s' is an older copy that lacks steps of this node, so more epsilon is "
-            "spent than it says, and the node's models state none from now on",
-            budget.label,
-        )
     protected = _protected(set() if is_exposed else marks, budget, config)
     now = now.model_copy(update={"mark": protected.mark, "changes": changes})
     try:
@@ -273,7 +273,8 @@ def foresee(
         before = _carried(before)
     marks = set() if is_amendment else _marks(path, before)
     now = _of_start(config, access, budget, None)
-    return _losses(path, before, now, config, roster, marks, is_old=stored is None)
+    losses = _losses(path, before, now, config, roster, marks, is_old=stored is None)
+    return losses + _rollback(path, budget)
 
 
 def unapproved(reason: str) -> ProtectionError:
@@ -392,6 +393,7 @@ def _of_start(
         is_robust=config.fault_model == "byzantine",
         privacy=privacy,
         ledger=ledger,
+        restrictions=Restrictions.of(config),
     )
 
 
@@ -411,10 +413,21 @@ def _losses(
         losses.append(Loss(_GOSSIPING, remedy="add --roster FILE"))
     if before.is_robust and not now.is_robust:
         losses.append(_TRUSTING)
+    losses += [Loss(*one) for one in before.restrictions.forgotten_by(config)]
     is_private_gossip = now.ledger and not (before.roster or roster)
     if is_private_gossip and _has_trained_plainly(path, before, marks, is_old):
         losses.append(_EXPOSED)
     return losses
+
+
+def _rollback(path: Path, budget: BudgetFile | Spending | None) -> list[Loss]:
+    if budget is None or not budget.is_rolled_back(path):
+        return []
+    text = (
+        f"has taken steps that the ledger of '{budget.label}' lacks, as an older copy would, so "
+        "this start would spend their epsilon again, and its models could state none"
+    )
+    return [Loss(text, remedy="put back the newest ledger")]
 
 
 def _access_losses(before: Protection, now: Protection, path: Path) -> list[Loss]:
@@ -632,10 +645,10 @@ def _parsed(fields: dict[str, Any], path: Path) -> Protection:
     Raises:
         ValueError: they are invalid, or have lost what a start must be compared with.
     """
+    if isinstance(inner := fields.get("restrictions"), dict):
+        fields["restrictions"] = ungarbled(inner, Restrictions.model_fields, path / PROTECTION)
     if not fields.keys() - Protection.model_fields.keys():
         return Protection.model_validate(fields)
-    from p2pfl.storage.garbled_keys import ungarbled
-
     fields = ungarbled(fields, Protection.model_fields, path / PROTECTION)
     stored = Protection.model_validate(fields)
     lost = Protection.model_fields.keys() - fields.keys()

@@ -8,6 +8,7 @@
 import json
 import runpy
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from pathlib import Path
 from threading import Semaphore
 
@@ -15,6 +16,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.errors import ProtectionError
 from p2pfl.node.peers.peering import Peering
 from p2pfl.storage.checkpoint_file import newest, read_about
 from p2pfl.updates.members.quota import Charged
@@ -99,7 +101,7 @@ def test_a_quota_keeps_the_steps_of_earlier_runs(release):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lacking", [0, 1])
-def test_a_ledger_with_fewer_steps_than_counted_is_noticed(release, lacking, monkeypatch, caplog):
+def test_a_ledger_with_fewer_steps_than_counted_is_refused(release, lacking, monkeypatch):
     torch = pytest.importorskip("torch")
     monkeypatch.setattr(Peering, "search", lambda _: None)
     script, state = runpy.run_path("epochs/private.py"), "epochs/budget-unfinished/north"
@@ -112,6 +114,5 @@ def test_a_ledger_with_fewer_steps_than_counted_is_noticed(release, lacking, mon
         "privacy": {"epsilon": 8, "steps": 40, "data": "north", "directory": f"{state}-budget"},
     }
     optimizer = torch.optim.SGD(network.parameters(), lr=1.0)
-    with p2pfl.join("stored", network, optimizer, bind="127.0.0.1", mdns=False, **options):
-        pass
-    assert ("is an older copy" in caplog.text) == bool(lacking)
+    with pytest.raises(ProtectionError, match="older copy") if lacking else nullcontext():
+        p2pfl.join("stored", network, optimizer, bind="127.0.0.1", mdns=False, **options).close()
