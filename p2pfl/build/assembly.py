@@ -19,6 +19,7 @@ from p2pfl.build.memory_check import estimate_memory
 from p2pfl.build.options import state_path
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.role import Job, Role
+from p2pfl.build.saving import save_for_export
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters.parts import PART_VALUES
@@ -379,7 +380,7 @@ def _disk_services(
         "documents": partial(
             keep_documents, node.documents.store, partial(save_documents, path), asyncio.to_thread
         ),
-        "exports": partial(serve, path / state_files.REQUEST, node.prepare_export),
+        "exports": partial(serve, path / state_files.REQUEST, partial(save_for_export, node)),
     }
     if node.sealer is not None or node.learner.is_loop:
         request = path / state_files.FINISH_REQUEST

@@ -16,9 +16,10 @@ from numpy.typing import ArrayLike, NDArray
 
 from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
 from p2pfl.build.lasting import Lasting
-from p2pfl.build.options import config_from_options
+from p2pfl.build.options import config_from_options, state_path
 from p2pfl.build.preparation import Prepared, prepare
-from p2pfl.errors import ConfigError, lack_of_memory, memory_errors
+from p2pfl.build.saving import check_saved
+from p2pfl.errors import ConfigError, SaveError, lack_of_memory, memory_errors
 from p2pfl.learning.task.task_loader import name_in_memory
 from p2pfl.machine.worker import StartGate, background
 from p2pfl.node import Node
@@ -285,6 +286,7 @@ async def start_node(
         ConfigError: an option, the task or its data cannot be used.
         StateError: the state directory cannot be used, or another node runs in it.
         NetworkError: the port is taken.
+        SaveError: at the end, if the disk refuses the last checkpoint.
     """
     given = {"swarm": swarm, "task": task, "key": key, "join": join, **options}
     given["discovery"] = discovery
@@ -352,7 +354,7 @@ async def run_node(
         wrap_transport: see `assemble`.
 
     Raises:
-        as `assemble`.
+        as `assemble`; and `SaveError` if the disk refuses the last checkpoint.
     """
 
     async def reopen(learner: Learner) -> Assembled:
@@ -366,28 +368,46 @@ async def run_node(
             handle._feed.follow(parts.node)
         return parts
 
+    async def run_and_save() -> str:
+        try:
+            if ready.role.follower is None:
+                reason = await unstarted.pop().run()
+            else:
+                from p2pfl.node.model_change import run_following  # most nodes keep their model
+
+                follower = ready.role.follower
+                reason = await run_following(unstarted.pop(), follower, reopen, asyncio.to_thread)
+        except asyncio.CancelledError:
+            try:
+                check_saved(handle.node, state_path(ready.config))
+            except SaveError as error:
+                if not has_block_failed:
+                    raise
+                log.error("%s", error)  # raising it would hide the program's own error
+            raise
+        check_saved(handle.node, state_path(ready.config))
+        return reason
+
+    has_block_failed = False
     pin_package()
     spool_unconfigured_logging()
     async with AsyncExitStack() as outer:
         lasting = Lasting(outer.enter_context(ExitStack()))
         stack = await outer.enter_async_context(AsyncExitStack())
         with memory_errors():
-            first = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
-        if ready.role.follower is None:
-            running = first.run()
-        else:
-            from p2pfl.node.model_change import run_following  # most nodes keep their model
-
-            running = run_following(first, ready.role.follower, reopen, asyncio.to_thread)
+            # it is popped, since a variable would keep the node alive beside its replacement
+            unstarted = [await stack.enter_async_context(assemble(ready, wrap_transport, lasting))]
         try:
-            async with background(node=running) as (task,):
-                handle = RunningNode(first.node, task, ready.role.sums)
+            async with background(node=run_and_save()) as (task,):
+                handle = RunningNode(unstarted[0].node, task, ready.role.sums)
                 handle._resources = outer
-                del first  # or it would outlive its replacement
                 try:
                     yield handle
                     if ready.role.sums is not None:
                         await ready.role.sums.hand_over()
+                except Exception:
+                    has_block_failed = True
+                    raise
                 finally:
                     handle._cancel_once()
                     await asyncio.wait([task])

@@ -8,7 +8,8 @@
     │   ├── CodeError          a file names a Python file, which nobody allowed to run
     │   ├── RuleError          a rule or codec that the user has registered has failed
     │   └── StateError         the state directory cannot be used (damaged, or of another model)
-    │       └── ProtectionError  the start would drop its key, certificate or epsilon
+    │       ├── ProtectionError  the start would drop its key, certificate or epsilon
+    │       └── SaveError        the disk has refused a model that had to be saved
     ├── LearnerError           ours: training went wrong (non-finite loss or weights)
     ├── NetworkError           ours: no usable interface, port in use, multicast refused
     ├── LockstepError          the members of a lockstep have not come, or this one's node failed
@@ -97,6 +98,10 @@ class ProtectionError(StateError):
         super().__init__(message)
         self.reason = redacted(reason)
         self.options = options
+
+
+class SaveError(StateError):
+    """The disk has refused a node's last checkpoint, or one that an export has asked for."""
 
 
 class LearnerError(P2pflError):

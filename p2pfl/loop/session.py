@@ -17,7 +17,14 @@ from typing import TYPE_CHECKING, Any, cast
 from p2pfl.build import (
     Prepared,
 )
-from p2pfl.errors import ConfigError, OutOfMemoryError, RunError, TaskError, memory_errors
+from p2pfl.errors import (
+    ConfigError,
+    OutOfMemoryError,
+    RunError,
+    SaveError,
+    TaskError,
+    memory_errors,
+)
 from p2pfl.loop.background.learner import LoopLearner, as_list
 from p2pfl.loop.background.runtime import RUNTIME, Runtime
 from p2pfl.loop.background.start import LoopStart
@@ -231,6 +238,8 @@ def _close_all(runtime: Runtime) -> None:
             session.close("error" if has_failed else "exit", sync=True)
         except OutOfMemoryError as error:
             log.error("the last steps may not be saved: %s", error)
+        except SaveError:
+            pass  # the node has logged it, and nothing can change the exit status any more
         except (TaskError, RunError) as refusal:
             log.error("%s", refusal)
         except Exception:  # the loop may have died of a broken accelerator

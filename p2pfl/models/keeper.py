@@ -386,6 +386,13 @@ class Keeper:
             await self.shared.write()
         return await self.shared.with_absences(latest) if self.absences_in_gossip() else latest
 
+    @property
+    def failure(self) -> str:
+        """Why a model that waits in memory is not written; empty if no write of one has failed."""
+        waiting = self._writer.pending
+        failed = (error for reason, error in self._writer.errors.items() if reason in waiting)
+        return next((error.strerror or str(error) for error in failed), "")
+
     async def flush(self) -> None:
         """Write all that waits in memory."""
         await self.shared.teachers.write()

@@ -41,11 +41,11 @@ def read_stored(path: Path, choice: str | None = None, *, saves_first: bool = Tr
         saves_first: False takes what is on the disk, and leaves a running node alone.
 
     Raises:
-        ConfigError: there is no model, or it is damaged.
+        ConfigError: there is no model, it is damaged, or the node cannot save it.
     """
     if path.is_dir():
         if saves_first:
-            state_files.request_export(path)
+            state_files.request_export(path, choice)
         found = choose_model(path, choice)
         return SavedModel(*_of_checkpoint(found), found)
     if not path.is_file():

@@ -6,6 +6,7 @@ The JSON files carry a `format`. Those of p2pfl 0.2 have none, and its account i
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import logging
 import os
@@ -17,7 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.errors import ConfigError, StateError
+from p2pfl.errors import ConfigError, SaveError, StateError
 from p2pfl.lan import addresses
 from p2pfl.storage.identity import (
     IDENTITY,
@@ -55,6 +56,8 @@ FORMAT = 1
 _NAMESAKES_POLL_S = 5.0
 """A node of the same name may be made later, so the search is repeated."""
 _ANSWER = ".answer"
+_FAILED = ".failed"
+"""A request that has failed is renamed, since a full disk would take no answer."""
 _POLL_S, _SILENT_S = 0.5, 5.0
 _UNSAVED_SHARE = 0.001
 """Of a plan; a crash forgets this much, and the last half second."""
@@ -172,19 +175,32 @@ async def keep_plan(directory: Path, plan: DataPlan) -> None:
 
 
 async def serve_requests(request: Path, prepare: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    """Run `prepare` whenever the file appears; touch it meanwhile, and then remove it."""
+    """Run `prepare` whenever the file appears; touch it meanwhile, and then remove it.
+
+    A `SaveError` of `prepare` reaches the one who asks.
+    """
+
+    async def succeeds() -> bool:
+        with suppress(SaveError):
+            await prepare()
+            return True
+        return False
+
     directory = request.parent
     while True:
         await asyncio.sleep(_POLL_S)
         if os.access(request, os.F_OK) and os.access(directory, os.W_OK):
             async with asyncio.TaskGroup() as tasks:
-                work = tasks.create_task(prepare())
+                work = tasks.create_task(succeeds())
                 while not work.done():
                     with suppress(OSError):
                         os.utime(request)
                     await asyncio.wait([work], timeout=_POLL_S)
             with suppress(OSError):
-                await asyncio.to_thread(request.unlink)
+                if work.result():
+                    await asyncio.to_thread(request.unlink)
+                else:
+                    await asyncio.to_thread(request.replace, request.with_suffix(_FAILED))
 
 
 async def serve_questions(
@@ -253,11 +269,35 @@ def answer_of(request: Path, question: str, fix: str) -> dict[str, Any]:
     return answer
 
 
-def request_export(directory: Path) -> None:
-    """Ask the node that runs in a directory to mix and save; wait while it shows signs of life."""
-    with suppress(OSError):
-        if is_in_use(directory) and not ask_node(directory / REQUEST):
+def request_export(directory: Path, choice: str | None = None) -> None:
+    """Ask the node that runs in a directory to save; wait while it shows signs of life.
+
+    Args:
+        choice: the model that will be read. One that is chosen by its id is on the disk already.
+
+    Raises:
+        SaveError: the disk refuses the node's model, so the stored one is out of date.
+    """
+    from p2pfl.storage.kept_models import list_models
+
+    if choice and choice.lower() in {model.id for model in list_models(directory).models}:
+        return
+    failed, has_failed = (directory / REQUEST).with_suffix(_FAILED), False
+    try:
+        if not is_in_use(directory):
+            return
+        failed.unlink(missing_ok=True)
+        if not ask_node(directory / REQUEST):
             log.warning("the node does not answer; its latest checkpoint is exported")
+        has_failed = failed.exists()
+    except OSError as error:  # a reader without the right to write takes what is there
+        has_failed = error.errno in (errno.ENOSPC, errno.EDQUOT)
+    if has_failed:
+        raise SaveError(
+            f"the node cannot write its model to {directory}, whose disk is full or faulty; free "
+            "some space and repeat this, or give --model with the id of an older one from "
+            f"`p2pfl models {directory}`"
+        )
 
 
 def ask_node(request: Path) -> bool:

@@ -1,16 +1,20 @@
-"""A running node needs nothing of its disk to follow the swarm to another model."""
+"""A node goes on with a full disk, but an export, a stop and a loop's end then fail."""
 
 import asyncio
 import errno
 import json
 from contextlib import AsyncExitStack
 
+import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.errors import SaveError
 from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.products.tables.task import follower
 from p2pfl.storage.identity import IDENTITY, StateDir
+from p2pfl.storage.kept_models import list_models
+from p2pfl.storage.model_file import read_stored
 from p2pfl.support import atomic_write
 from tests.lan.transport.test_http import come_true
 from tests.products.tables.made_up import patients, write
@@ -49,9 +53,56 @@ async def test_a_node_with_a_full_disk_takes_the_new_spec_with_its_model(tmp_pat
         while not north.node.state.mixes:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         last = north.node.incarnation
-    monkeypatch.undo()
+        monkeypatch.undo()
     with StateDir.open(tmp_path / "north", swarm="default", layout=None) as state:
         assert state.incarnation > last > before.incarnation
+
+
+@pytest.fixture
+def fill(monkeypatch):
+    return lambda: monkeypatch.setattr(atomic_write, "inherit_owner", no_space)
+
+
+def digits(folder, **options):
+    local = {"bind": "127.0.0.1", "mdns": False, "step_s": 0.001}
+    return p2pfl.start_node(task="digits-numpy", state_dir=folder, **local, **options)
+
+
+@pytest.mark.slow
+async def test_an_export_fails_while_the_node_cannot_save(tmp_path, fill, monkeypatch):
+    async with digits(tmp_path) as running:
+        await asyncio.to_thread(read_stored, tmp_path)
+        fill()
+        with pytest.raises(SaveError, match="free some space"):
+            await asyncio.to_thread(read_stored, tmp_path)
+        older = list_models(tmp_path).latest
+        assert read_stored(tmp_path, older.id).chosen.saved.age == older.provenance.age
+        monkeypatch.undo()
+        await come_true(lambda: running.node.state.age > older.provenance.age)
+        saved = await asyncio.to_thread(read_stored, tmp_path)
+        assert saved.chosen.saved.age > older.provenance.age
+
+
+@pytest.mark.parametrize("end", ["block", "stop", "cycles"])
+async def test_a_node_fails_if_its_last_checkpoint_is_not_written(tmp_path, fill, end):
+    async def run():
+        async with digits(tmp_path, cycles=2 if end == "cycles" else None) as running:
+            fill()
+            await come_true(lambda: running.node.state.own_steps)
+            if end != "block":
+                await (running.stop() if end == "stop" else running.stopped())
+
+    with pytest.raises(SaveError, match=r"last checkpoint is not written .*No space left"):
+        await run()
+
+
+@pytest.mark.slow
+def test_a_loop_fails_at_its_end_if_the_last_checkpoint_is_not_written(tmp_path, fill):
+    swarm = p2pfl.join("s", np.ones(3), state_dir=tmp_path, mdns=False, bind="127.0.0.1")
+    fill()
+    swarm.mix(np.zeros(3))
+    with pytest.raises(SaveError, match="last checkpoint"):
+        swarm.close()
 
 
 def test_incarnations_that_were_taken_in_advance_are_given_back(tmp_path):
@@ -63,3 +114,15 @@ def test_incarnations_that_were_taken_in_advance_are_given_back(tmp_path):
             state.next_incarnation()
             assert stored() >= state.incarnation
     assert stored() == state.incarnation == 1501
+
+
+async def test_a_full_disk_does_not_hide_the_programs_own_error(tmp_path, fill, caplog):
+    async def run():
+        async with digits(tmp_path) as running:
+            fill()
+            await come_true(lambda: running.node.state.own_steps)
+            raise KeyError("the program's")
+
+    with pytest.raises(KeyError):
+        await run()
+    assert "last checkpoint is not written" in caplog.text

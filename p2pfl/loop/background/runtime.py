@@ -16,7 +16,7 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 from p2pfl.build import Prepared, banner, run_node
 from p2pfl.build.assembly import TransportWrapper
 from p2pfl.config import DeviceConfig
-from p2pfl.errors import OutOfMemoryError, StateError, lack_of_memory
+from p2pfl.errors import P2pflError, SaveError, StateError, lack_of_memory
 from p2pfl.loop.background.timing import Timing
 from p2pfl.machine.worker import background
 from p2pfl.node import Node
@@ -67,7 +67,7 @@ class Runner(Protocol):
         ...
 
     def check_memory(self) -> None:
-        """Raise `OutOfMemoryError`, once, if that has stopped the node."""
+        """Raise, once, the `OutOfMemoryError` or `SaveError` with which the node has ended."""
         ...
 
 
@@ -95,7 +95,7 @@ class ThreadRunner:
     ) -> None:
         self._wrap_transport = wrap_transport
         self.is_running = False
-        self._lack: OutOfMemoryError | None = None
+        self._failure: P2pflError | None = None
         self._ready = ready
         self._attend = attend
         self._on_end = on_end
@@ -130,9 +130,9 @@ class ThreadRunner:
         """See `Runner`."""
         if not self.is_running:
             self._thread.join()  # it saves before it fails
-            lack, self._lack = self._lack, None
-            if lack is not None:
-                raise lack.with_traceback(None)
+            failure, self._failure = self._failure, None
+            if failure is not None:
+                raise failure.with_traceback(None)
 
     def _main(self) -> None:
         try:
@@ -143,7 +143,10 @@ class ThreadRunner:
                 self._up.set_exception(error)
             elif lack := lack_of_memory(error):
                 log.error("the node has stopped: %s", lack)
-                self._lack = lack
+                self._failure = lack
+            elif isinstance(error, SaveError):
+                log.error("%s", error)  # a program that ends by another error raises only that
+                self._failure = error
             else:
                 log.exception("the node has failed; training goes on alone")
         finally:

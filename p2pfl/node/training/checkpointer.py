@@ -30,6 +30,7 @@ class Checkpointer:
         peers: returns the addresses to try after a restart, by node id.
         provenance: describes the model.
         complete: adds what the node's mode needs after a restart.
+        failure: why the latest checkpoint is not written, in the system's words; empty if it is.
     """
 
     config: NodeConfig
@@ -45,6 +46,7 @@ class Checkpointer:
     peers: Callable[[], Mapping[str, str]]
     provenance: Callable[[], Awaitable[Provenance]]
     complete: Callable[[Checkpoint], Awaitable[Checkpoint]]
+    failure: str = ""
     _is_saving: bool = False
     _is_wanted: bool = False
     _has_large_moments: bool = False
@@ -101,10 +103,13 @@ class Checkpointer:
         saved = Checkpoint(x, None, None, state.age, state.own_steps, self.cycles(), peers, is_last)
         saved = await self.complete(replace(saved, provenance=provenance, mean=mean, **terms))
         try:
-            return await self.executor(self._write, self.store, saved)
+            state_bytes = await self.executor(self._write, self.store, saved)
         except OSError as error:
+            self.failure = error.strerror or str(error)
             self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")
             return 0
+        self.failure = ""
+        return state_bytes
 
     def _learners_state(self) -> State:
         try:
