@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 
-from p2pfl.absence.members import PATIENCE, Advance, MemberRecord
+from p2pfl.node.members.record import PATIENCE, Advance, MemberRecord
 
 QUORUM = 0.9
 """More than this share must take part: in a swarm of up to ten, everybody."""

@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pfl.absence.contributors import Contributors
-from p2pfl.absence.members import MemberRecord
 from p2pfl.absence.teachers import Teachers
 from p2pfl.core.generations import generation_of, is_behind
 from p2pfl.core.membership.peer_table import Peer
@@ -33,6 +32,7 @@ from p2pfl.core.results.provenance import (
     Provenance,
     is_negligible,
 )
+from p2pfl.node.members.record import MemberRecord
 from p2pfl.node.result_store import ModelWriter, ResultStore, in_scratch
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Evaluation, ModelStore

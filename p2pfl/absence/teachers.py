@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.absence.members import MemberRecord
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import TEACHER, Provenance
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.node.members.record import MemberRecord
 from p2pfl.node.result_store import ModelWriter, ResultStore, in_scratch
 from p2pfl.ports import Checkpoint, ModelStore, Teacher
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from p2pfl.absence.members import DENIED_EXTENSION, RETIRED_EXTENSION
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet
+from p2pfl.node.members.record import DENIED_EXTENSION, RETIRED_EXTENSION
 
 if TYPE_CHECKING:
     from p2pfl.absence.shared_model import SharedModel

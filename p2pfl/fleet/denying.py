@@ -14,7 +14,6 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING, Annotated
 
-from p2pfl.absence.members import DENIED_EXTENSION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.results.node_state import Denial
 from p2pfl.core.results.seal import pack, unpacker
@@ -22,8 +21,9 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError
-from p2pfl.fleet.decision_table import KEPT_MAX, is_in_force, next_version
-from p2pfl.fleet.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
+from p2pfl.node.members.decision_table import KEPT_MAX, is_in_force, next_version
+from p2pfl.node.members.record import DENIED_EXTENSION
+from p2pfl.node.members.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line, printable
 from p2pfl.support.units import list_text

@@ -14,9 +14,9 @@ from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.errors import ConfigError, StateError, TaskError
-from p2pfl.fleet.reach import Reach, reach
 from p2pfl.fleet.restore_rules import INITIAL, private_choice, restored_age
 from p2pfl.fleet.restoring import Restoring
+from p2pfl.node.members.reach import Reach, reach
 from p2pfl.node.work import frozen_copy
 from p2pfl.ports import MODEL, Checkpoint, State, StoredModel
 

@@ -8,7 +8,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.fleet import costs
 from p2pfl.fleet.authority import Refusals, check_right, refusal, save_decision
 from p2pfl.fleet.member_names import MemberNames
-from p2pfl.fleet.reach import wait_for_peers
+from p2pfl.node.members.reach import wait_for_peers
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from p2pfl.errors import ConfigError
 from p2pfl.fleet import costs
 from p2pfl.fleet.authority import Refusals, check_right, refusal, save_decision
 from p2pfl.fleet.live_restore import LiveRestore
-from p2pfl.fleet.reach import wait_for_peers
 from p2pfl.fleet.restore_rules import INITIAL
+from p2pfl.node.members.reach import wait_for_peers
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node

@@ -12,16 +12,16 @@ import logging
 from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
-from p2pfl.absence.members import RETIRED_EXTENSION
 from p2pfl.core.results.node_state import Retirement
 from p2pfl.core.results.seal import pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError
-from p2pfl.fleet.decision_table import is_in_force, next_version
-from p2pfl.fleet.reach import wait_for_peers
-from p2pfl.fleet.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
+from p2pfl.node.members.decision_table import is_in_force, next_version
+from p2pfl.node.members.reach import wait_for_peers
+from p2pfl.node.members.record import RETIRED_EXTENSION
+from p2pfl.node.members.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line
 

@@ -15,10 +15,10 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from p2pfl.absence.members import Change
 from p2pfl.core.events import CHANCE, FALL
 from p2pfl.core.results.node_state import Baseline
 from p2pfl.core.results.score import Score
+from p2pfl.node.members.record import Change
 from p2pfl.support.units import duration_text, list_text
 
 _WINDOW_S = 8.0

@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
-from p2pfl.absence.members import MemberRecord
 from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.shares import Rule
@@ -26,6 +25,7 @@ from p2pfl.core.results.seal import RETIRED, SITES_MAX, Candidate, Fact, Seal, p
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
 from p2pfl.models.credit import Credit
+from p2pfl.node.members.record import MemberRecord
 from p2pfl.node.result import Result
 from p2pfl.node.result_store import ResultStore
 from p2pfl.node.throttle import Throttle

@@ -7,7 +7,6 @@ import msgpack
 import numpy as np
 import pytest
 
-from p2pfl.absence import members
 from p2pfl.build.event_feed import EventFeed
 from p2pfl.cli.inspect import format_status
 from p2pfl.config import DeviceConfig, NodeConfig
@@ -16,6 +15,7 @@ from p2pfl.events import MayHaveForgotten
 from p2pfl.learning.numpy_learner import MLP, NumpyLearner
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.node.config_checks import overruled, unused_by
+from p2pfl.node.members import record as members
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.status import describe
 from p2pfl.ports import Teacher

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl.absence.contributors import Contributors
-from p2pfl.absence.members import MemberRecord
 from p2pfl.core.membership.peer_table import Peer
+from p2pfl.node.members.record import MemberRecord
 
 
 class Peers:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2pfl.absence.members import GIVEN_UP_S
 from p2pfl.core.membership.peer_table import Peer
 from p2pfl.core.results.provenance import Provenance
+from p2pfl.node.members.record import GIVEN_UP_S
 from tests.absence.test_contributors import Watched
 
 

@@ -8,8 +8,8 @@ from p2pfl.core.results.node_state import Denial
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX, Revocation
 from p2pfl.errors import ConfigError
-from p2pfl.fleet.decision_table import KEPT_MAX
 from p2pfl.fleet.member_commands import allow, deny
+from p2pfl.node.members.decision_table import KEPT_MAX
 from p2pfl.node.status import describe
 from tests.absence.test_absences import kept, play
 

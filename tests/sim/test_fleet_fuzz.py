@@ -4,13 +4,13 @@ import logging
 
 import pytest
 
-from p2pfl.absence import namesakes
 from p2pfl.core.results import provenance
 from p2pfl.core.results.origin import Relation
 from p2pfl.fleet import origins
-from p2pfl.fleet.spreading import Spreading
 from p2pfl.models.replacements import Replacements
 from p2pfl.node import start
+from p2pfl.node.members import namesakes
+from p2pfl.node.members.spreading import Spreading
 from p2pfl.products.tables.spec.agreement import Offer
 from tests.sim import fleet_fuzz, last_release
 from tests.sim.fleet_kinds import Kinds

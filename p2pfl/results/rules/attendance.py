@@ -196,7 +196,7 @@ class RunAttendance:
         absent = {node: name for node, name in sites.items() if node not in here}
         if not absent:
             return here
-        from p2pfl.absence.namesakes import replaced_members
+        from p2pfl.node.members.namesakes import replaced_members
 
         replaced = replaced_members(
             absent, here, were_together=lambda *_: False, levels_of=self._levels_of

@@ -95,7 +95,7 @@ def roll_call(
     absent = {node: name for node, name in expected.items() if node not in present}
     if not absent:
         return Roster(tuple(sites), paused, unable, {})
-    from p2pfl.absence.namesakes import replaced_members
+    from p2pfl.node.members.namesakes import replaced_members
 
     replaced = replaced_members(
         absent,

@@ -16,8 +16,8 @@ from p2pfl.core.results.seal import pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
-from p2pfl.fleet.decision_table import Decision, is_in_force, merge
-from p2pfl.fleet.reach import Reach, reach
+from p2pfl.node.members.decision_table import Decision, is_in_force, merge
+from p2pfl.node.members.reach import Reach, reach
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components

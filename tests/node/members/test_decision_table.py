@@ -5,7 +5,7 @@ from itertools import permutations
 import pytest
 
 from p2pfl.core.results.node_state import Denial, Retirement
-from p2pfl.fleet.decision_table import KEPT_MAX, merge, next_version
+from p2pfl.node.members.decision_table import KEPT_MAX, merge, next_version
 
 
 def test_the_highest_version_wins_in_any_order_and_at_a_tie_the_end_of_a_decision():

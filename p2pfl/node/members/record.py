@@ -270,7 +270,7 @@ class MemberRecord:
             self._give_up_replaced()
 
     def _give_up_replaced(self) -> None:
-        from p2pfl.absence.namesakes import replaced_members  # only an absence needs it
+        from p2pfl.node.members.namesakes import replaced_members  # only an absence needs it
 
         known = self.known
         absent = {node: known[node].name for node in self.away - self.here}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2pfl.absence.namesakes import replaced_members
+from p2pfl.node.members.namesakes import replaced_members
 
 OLD = bytes([0, 5, 9])
 
