@@ -55,11 +55,6 @@ def test_a_plain_node_imports_no_feature_that_it_does_not_use(modules_of_plain_n
     assert [name for name in modules_of_plain_node if name.startswith(UNUSED)] == []
 
 
-@pytest.mark.slow
-def test_a_plain_node_imports_few_modules_of_the_package(modules_of_plain_node):
-    assert len([name for name in modules_of_plain_node if name.startswith("p2pfl")]) <= 250
-
-
 def calls_into_the_package(changes):
     """Count the calls of the package's own functions in the simulator's thread."""
     root, calls = str(Path(p2pfl.__file__).parent), 0

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.absence import handover
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.parameters.parameters import as_metadata, names_in
 from p2pfl.core.results.provenance import Provenance
@@ -74,10 +75,10 @@ _unpack_away = unpacker(_Away)
 
 
 class Absences:
-    """Chooses the classes to keep from a node's record of its members; it is a `Rider`."""
+    """Chooses the classes to keep from a node's record of its members; see `hooks.Absence`."""
 
     def __init__(self, node: Components, shared: SharedModel, spawn: Spawn) -> None:
-        self._node, self._shared, self._record = node, shared, shared.record
+        self._node, self._shared, self._record = node, shared, node.member_record
         self._tells = node.config.tells_of_absences and node.config.tells_samples
         self._may_teach = node.keeps_models and node.config.may_keep_classes
         self._sent: dict[str, tuple[object, float, list[str]]] = {}
@@ -131,8 +132,22 @@ class Absences:
                 for one in told.members if told.run == record.run else ():
                     record.on_told(one.node, one.name, now - one.away_s, one.date, one.stated)
 
+    async def tick(self) -> None:
+        """Wait for a moment, and then look at the members unless an update has done so."""
+        await self._shared.tick()
+
+    async def before_checkpoint(self) -> Provenance:
+        """Describe the model that is about to be saved, with the members and the teacher."""
+        return await self._shared.before_checkpoint()
+
+    def last_together(self) -> Mapping[str, str]:
+        """Return the names by id of those who last trained together."""
+        return self._shared.contributors.last
+
     async def before_update(self) -> None:
         """Choose the teacher of the next cycles; the learner must be between two."""
+        if not await self._shared.before_update():
+            return
         node, record, own = self._node, self._record, self._node.learner.class_rows
         if own is None or not self._may_teach:
             return
@@ -160,15 +175,11 @@ class Absences:
         node.learner.keep_classes(await teachers.teacher_of(classes, may_need_one=may_need_one))
         stand_in, may_ask = teachers.stand_in, self._tells and not node.throttle.plan
         if stand_in is not None and stand_in.provenance.at != self._asked_for and may_ask:
-            from p2pfl.absence import handover  # only an absence needs it
-
             self._asked_for = stand_in.provenance.at
             self._spawn(handover.fetch_teacher(node, teachers, stand_in), name="teacher")
 
     def teacher_for(self, request: bytes) -> Checkpoint | None:
         """Answer a peer that asks for the teacher; that would reveal withheld classes."""
-        from p2pfl.absence import handover
-
         age = self._node.state.age
         return handover.teacher_for(request, self._shared.teachers, age) if self._tells else None
 

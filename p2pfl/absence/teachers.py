@@ -24,9 +24,9 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import TEACHER, Provenance
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.node.members.record import MemberRecord
-from p2pfl.node.result_store import ModelWriter, ResultStore, in_scratch
-from p2pfl.ports import Checkpoint, ModelStore, Teacher
+from p2pfl.models.keeper import Keeper
+from p2pfl.node.result_store import in_scratch
+from p2pfl.ports import Checkpoint, Teacher
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
@@ -44,14 +44,7 @@ class Teachers:
     """
 
     def __init__(
-        self,
-        node: Components,
-        *,
-        record: MemberRecord,
-        store: ModelStore,
-        results: ResultStore,
-        writer: ModelWriter,
-        copy_mean: Callable[[], Awaitable[Checkpoint]],
+        self, node: Components, keeper: Keeper, copy_mean: Callable[[], Awaitable[Checkpoint]]
     ) -> None:
         self.kept_classes: tuple[int, ...] = ()
         self.stand_in: Checkpoint | None = None
@@ -59,10 +52,10 @@ class Teachers:
         self._state = node.state
         self._peers = node.peers
         self._clock = node.clock
-        self._record = record
-        self._store = store
-        self._results = results
-        self._writer = writer
+        self._record = node.member_record
+        self._store = keeper.store
+        self._results = keeper.results
+        self._writer = keeper.writer
         self._copy_mean = copy_mean
         self._lineage = node.state.lineage
         self._copied_at = self._replaced_at = -math.inf

@@ -37,6 +37,7 @@ from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.machine import device
 from p2pfl.machine.worker import StartGate, Worker, background
+from p2pfl.modes import choose_mode
 from p2pfl.node import Node
 from p2pfl.node.peers.documents import keep_documents
 from p2pfl.node.status import describe
@@ -180,6 +181,7 @@ async def assemble(
             rng=np.random.default_rng([ready.seed, state.incarnation]),
             saved=disk.saved,
             models=disk.models if role.keeps_models else None,
+            mode=choose_mode,
             signer=network.credentials,
             revocations=network.deny_list,
             evidence=evidence,
@@ -192,8 +194,8 @@ async def assemble(
         )
         disk.saved = None  # or its arrays would live as long as the node
         stack.callback(_remember_data, node, role, path, node.state.own_steps)
-        if ready.study and node.keeper is not None:  # a study's relay has only the invitation
-            node.keeper.decisions.heeds_peers = False
+        if ready.study:  # a study's relay has only the invitation
+            node.decisions.heeds_peers = False
         transport.is_banned = node.trust.is_banned
         for offender in await asyncio.to_thread(lambda: list(evidence.offenders())):
             node.trust.ban(offender)

@@ -143,7 +143,8 @@ class EventFeed:
         if result.name != self._model:
             self._model = result.name
             self._publish(ModelChanged(result.name, result.reason))
-        at_risk = tuple(node.keeper.at_risk(result.provenance)) if node.keeper else ()
+        absences = node.mode.absences
+        at_risk = tuple(absences.at_risk(result.provenance)) if absences else ()
         if at_risk != self._at_risk:
             self._at_risk = at_risk
             self._publish(MayHaveForgotten(at_risk))

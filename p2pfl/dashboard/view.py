@@ -37,7 +37,7 @@ LEFT = "left"
 """State of a member that shut down gracefully."""
 
 FORMER = ABSENT, GIVEN_UP, RETIRED, DENIED = "absent", "given up", "retired", "denied"
-"""States of a node that is no member now; `absence/members.py` has the terms."""
+"""States of a node that is no member now; `node/members/record.py` has the terms."""
 
 MIN_HEARD_OF = 20
 """Limit on listed `HEARD_OF` members while few members are in direct contact."""

@@ -33,7 +33,7 @@ def refusal(node: Node, texts: Refusals, *, is_study: bool) -> str:
     """
     if is_study or not node.config.shares_decisions:
         return texts.study if is_study or node.config.study else texts.robust
-    if node.keeper is None or node.keeper.absences_in_gossip() is None:
+    if node.mode.absences is None:
         return texts.own_run
     peers, modes = node.peers, COMMON_END | Capability.ROBUST
     return texts.peers_run if any(peers.supports(one, modes) for one in peers.trainers()) else ""
@@ -48,9 +48,9 @@ def check_right(node: Node, verb: str, member: str = "") -> None:
     Raises:
         ConfigError: this node may not decide.
     """
-    if node.sealer is not None or node.keeper is None:
+    if node.sealer is not None:
         return
-    record, peers = node.keeper.shared.record, node.peers
+    record, peers = node.member_record, node.peers
     sealing = {one for one in record.present | record.away if record.known[one].can_seal}
     sealing |= {one for one in peers.trainers() if peers.supports(one, Capability.SEALS)}
     sealing.discard(member)  # or the last of them could never be retired

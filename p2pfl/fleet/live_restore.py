@@ -76,7 +76,7 @@ class LiveRestore:
             await self._restoring.serial(self._restore_private, chosen.learner)
         origins = self._restoring.origins
         age = restored_age(chosen.age, origins.old_peers.above(self._highest_generation()))
-        origins.own = origins.own.restored(node.id, self._keeper.results.today(), is_anew=is_anew)
+        origins.own = origins.own.restored(node.id, self._node.today(), is_anew=is_anew)
         state.replace_model(chosen.weights.copy(), age, Cause.RESTORE)
         if node.current_run is not None:
             of_chosen = chosen.provenance
@@ -89,7 +89,7 @@ class LiveRestore:
 
     def _share_restored(self, chosen: Checkpoint) -> None:
         """Serve the restored model until the members have trained on it, as after a restart."""
-        shared, results = self._keeper.shared, self._keeper.results
+        shared, results = self._restoring.shared, self._keeper.results
         if not chosen.provenance.contributors:
             shared.model = None
             shared.contributors.regroup()
@@ -124,7 +124,7 @@ class LiveRestore:
                 "the task's model() returns layers that this node has trained, so their initial "
                 "weights are lost; let it build new ones, and restart this node"
             )
-        provenance = Provenance(self._store.now(), 0, clock_at=self._keeper.results.today())
+        provenance = Provenance(self._store.now(), 0, clock_at=self._node.today())
         return Checkpoint(weights, None, None, 0, 0, 0, provenance=provenance)
 
     async def _stored(self, choice: str) -> Checkpoint:

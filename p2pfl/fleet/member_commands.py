@@ -12,8 +12,7 @@ from p2pfl.node.members.reach import wait_for_peers
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
-    from p2pfl.absence.absences import Absences
-    from p2pfl.models.keeper import Keeper
+    from p2pfl.node.hooks import Absence
     from p2pfl.node.node import Node
 
 
@@ -23,13 +22,13 @@ async def retire(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     Raises:
         ConfigError: there is no such member, or it may not be retired.
     """
-    keeper, absences = _in_gossip(node, "retire", is_study=is_study)
-    names = MemberNames(node, keeper.shared)
+    absences = _in_gossip(node, "retire", is_study=is_study)
+    names = MemberNames(node)
     member = names.find(word)
     check_right(node, "retire", member)
-    await keeper.decisions.retiring.retire(member, names.of(member))
+    await node.decisions.retiring.retire(member, names.of(member))
     await save_decision(node)
-    reach = keeper.decisions.retiring.spreading.reach()
+    reach = node.decisions.retiring.spreading.reach()
     return _without(node, absences, member, names.of(member)) | reach
 
 
@@ -39,8 +38,8 @@ async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     Raises:
         ConfigError: there is no such member, or it may not be denied.
     """
-    keeper, absences = _in_gossip(node, "deny", is_study=is_study)
-    names = MemberNames(node, keeper.shared)
+    absences = _in_gossip(node, "deny", is_study=is_study)
+    names = MemberNames(node)
     member = names.find(word)
     _check_other(node, "deny", member)
     check_right(node, "deny", member)
@@ -51,12 +50,12 @@ async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
         raise ConfigError(f"{name} refuses this node, so it may deny nobody; run the command there")
     behind = [one for one, path in peers.reachability.indirect.items() if path.via == member]
     cut_off = sorted(peers.peer(one).name for one in behind)
-    denying = keeper.decisions.denying
+    denying = node.decisions.denying
     denying.decide(member, names.of(member), is_lifted=False)
     await save_decision(node)
     await wait_for_peers(denying.spreading.reach)
-    if member not in keeper.denials():
-        raise ConfigError(_overruled(keeper, member, "allowed"))
+    if member not in node.member_record.denied():
+        raise ConfigError(_overruled(node, member, "allowed"))
     reach = {"cut_off": cut_off, **denying.spreading.reach()}
     return _without(node, absences, member, names.of(member)) | reach
 
@@ -69,26 +68,26 @@ async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     Raises:
         ConfigError: there is no such member, or it may not be allowed.
     """
-    keeper, spreads = node.keeper, True
+    spreads = True
     try:
-        keeper, _ = _in_gossip(node, "allow", is_study=is_study)
+        _in_gossip(node, "allow", is_study=is_study)
     except ConfigError:
-        if keeper is None or not keeper.denials():
+        if not node.member_record.denied():
             raise
         spreads = False
-    names = MemberNames(node, keeper.shared)
-    member = names.find(word, likely=keeper.denials())
+    names = MemberNames(node)
+    member = names.find(word, likely=node.member_record.denied())
     _check_other(node, "allow", member)
     if spreads:
         check_right(node, "allow", member)
-    was_denied = member in keeper.denials()
-    denying = keeper.decisions.denying
+    was_denied = member in node.member_record.denied()
+    denying = node.decisions.denying
     denying.decide(member, names.of(member), is_lifted=True)
     await save_decision(node)
     if spreads:
         await wait_for_peers(denying.spreading.reach)
-    if member in keeper.denials():
-        raise ConfigError(_overruled(keeper, member, "denied"))
+    if member in node.member_record.denied():
+        raise ConfigError(_overruled(node, member, "denied"))
     if node.trust.is_banned(member):
         raise ConfigError(
             f"the swarm does not deny {one_line(names.of(member))} now, but this node still "
@@ -106,32 +105,30 @@ async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
 
 def foresee(node: Node, verb: str, word: str, *, is_study: bool) -> list[str]:
     """Say what it would cost to `deny` or `retire` a member, or raise `ConfigError` as they do."""
-    keeper, _ = _in_gossip(node, verb, is_study=is_study)
-    names = MemberNames(node, keeper.shared)
+    _in_gossip(node, verb, is_study=is_study)
+    names = MemberNames(node)
     member = names.find(word)
     _check_other(node, verb, member)
     check_right(node, verb, member)
     return costs.of_losing(node, member, names.of(member))
 
 
-def _without(node: Node, absences: Absences, member: str, name: str) -> dict[str, Any]:
+def _without(node: Node, absences: Absence, member: str, name: str) -> dict[str, Any]:
     """Describe a member, and what the swarm loses with it."""
     return {
         "node": member,
         "name": name,
         "fading_classes": absences.only_of(member),
-        "run_members": node.sealer.sealing.members if node.sealer else 0,
+        "run_members": node.current_run.members_needed if node.current_run else 0,
     }
 
 
-def _in_gossip(node: Node, verb: str, *, is_study: bool) -> tuple[Keeper, Absences]:
-    """Return the parts that a decision needs, or raise `ConfigError` if the mode has none."""
+def _in_gossip(node: Node, verb: str, *, is_study: bool) -> Absence:
+    """Return what follows the absent members, or raise `ConfigError` if the node may not decide."""
     if text := refusal(node, _refusals(verb, has_data=node.learner.has_data), is_study=is_study):
         raise ConfigError(text)
-    assert node.keeper is not None
-    absences = node.keeper.absences_in_gossip()
-    assert absences is not None
-    return node.keeper, absences
+    assert node.mode.absences is not None
+    return node.mode.absences
 
 
 def _refusals(verb: str, *, has_data: bool) -> Refusals:
@@ -156,7 +153,7 @@ def _check_other(node: Node, verb: str, member: str) -> None:
         raise ConfigError(f"a node cannot {verb} itself; run the command at another member")
 
 
-def _overruled(keeper: Keeper, member: str, how: str) -> str:
-    later = keeper.shared.record.denials.get(member)
+def _overruled(node: Node, member: str, how: str) -> str:
+    later = node.member_record.denials.get(member)
     where = f" at {one_line(later.by)}" if later else ""
     return f"this member was {how}{where}, later or by a clock that is ahead; repeat the command"

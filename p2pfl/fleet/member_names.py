@@ -10,22 +10,21 @@ from p2pfl.core.membership.naming import find_member
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
-    from p2pfl.absence.shared_model import SharedModel
     from p2pfl.node.components import Components
 
 
 class MemberNames:
     """The names of all that a node knows of at this moment, also of former members."""
 
-    def __init__(self, node: Components, shared: SharedModel) -> None:
-        shared.observe()
-        record = self._record = shared.record
+    def __init__(self, node: Components) -> None:
+        node.roll_call.observe()
+        record = self._record = node.member_record
         self._retired = record.retired()
         self._denied = record.denied()
         self._names = {one.node: one.name for one in record.retirements.values()}
         self._names |= {one.node: one.name for one in record.denials.values()}
         self._names |= node.current_run.trained_by() if node.current_run else {}
-        self._names |= shared.contributors.last
+        self._names |= node.mode.absences.last_together() if node.mode.absences else {}
         for member, one in record.known.items():
             is_named = one.name not in ("", member[:8])  # a rumour has the id for a name
             if is_named or member not in self._names:

@@ -47,7 +47,6 @@ class Origins:
 
     Args:
         saved: describes the checkpoint that the node starts from.
-        is_gossiping: returns False once a loop has gone on to a run by epochs.
         is_trained: returns whether the node's model is more than a newcomer's first steps.
         raise_generation: gives that model a higher generation.
         on_anew: called when that model is found to be from a swarm that has begun anew.
@@ -55,6 +54,7 @@ class Origins:
     Attributes:
         own: the origin of the node's model.
         generations: by id, that of each peer's model when it last stated its age.
+        is_gossiping: False once a loop has gone on to a run by epochs.
     """
 
     def __init__(
@@ -62,7 +62,6 @@ class Origins:
         node: Components,
         saved: Provenance,
         *,
-        is_gossiping: Callable[[], bool],
         is_trained: Callable[[], bool],
         raise_generation: Callable[[int], None],
         on_anew: Callable[[], None],
@@ -74,10 +73,10 @@ class Origins:
             self.own = replace(self.own, is_dated=False)
         self.old_peers = OldPeers(saved, node.config.limits.max_peers)
         self.generations: dict[str, int] = {}
+        self.is_gossiping = True
         self._node = node
         self._state = node.state
         self._limit = node.config.limits.max_peers
-        self._is_gossiping = is_gossiping
         self._is_trained = is_trained
         self._raise_generation = raise_generation
         self._on_anew = on_anew
@@ -91,7 +90,7 @@ class Origins:
 
     def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Return what a packet to a member with this body is to carry, and note a flow."""
-        if not self._is_gossiping() or not self._is_due(peer, body, request):
+        if not self.is_gossiping or not self._is_due(peer, body, request):
             return {}
         stated = _stated_in(request) if request and isinstance(body, Flow) else None
         if stated is not None and stated[0] != self.own:
@@ -130,7 +129,7 @@ class Origins:
             put_bounded(self.generations, peer, generation_of(age), self._limit)
         if isinstance(packet.body, Flow) and peer in self._sent:
             put_bounded(self._delivered, peer, self._sent.pop(peer), self._limit)
-        if not self._is_gossiping() or self._node.trust.is_blocked(peer):
+        if not self.is_gossiping or self._node.trust.is_blocked(peer):
             return
         if (stated := _stated_in(packet)) is not None:
             self._on_stated(packet, *stated)
@@ -204,7 +203,7 @@ class Origins:
         own = generation_of(self._state.age)
         if self.shuns(request.sender):
             return True
-        if not generation or generation < own or not self._is_gossiping():
+        if not generation or generation < own or not self.is_gossiping:
             return False
         if (stated := _stated_in(request)) is not None:
             is_later = relation(self.own, stated[0]) is Relation.LATER

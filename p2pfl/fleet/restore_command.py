@@ -11,6 +11,7 @@ from p2pfl.fleet import costs
 from p2pfl.fleet.authority import Refusals, check_right, refusal, save_decision
 from p2pfl.fleet.live_restore import LiveRestore
 from p2pfl.fleet.restore_rules import INITIAL
+from p2pfl.fleet.restoring import Restoring
 from p2pfl.node.members.reach import wait_for_peers
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ async def restore(node: Node, choice: str, *, is_study: bool) -> dict[str, Any]:
 
 
 async def _restore(node: Node, choice: str) -> dict[str, Any]:
-    assert node.restoring is not None
+    assert isinstance(node.restoring, Restoring)
     await node.prepare_export()  # so that every name means what `p2pfl models` shows for it
     live = LiveRestore(node, node.restoring, node.convert)
     chosen, replaced = await live.restore(choice)

@@ -8,9 +8,9 @@ kept only if it has trained alone for long, or has so few steps that the node co
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from p2pfl.absence.shared_model import SharedModel
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.exchange.replica import KEPT, Cause
 from p2pfl.core.generations import age_of, generation_of, is_behind, steps_of
@@ -27,12 +27,12 @@ from p2pfl.core.results.provenance import (
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.fleet.origins import Origins
 from p2pfl.models.keeper import Keeper
-from p2pfl.node.work import Spawn
-from p2pfl.ports import Checkpoint, Executor, ModelStore
+from p2pfl.models.replacements import Replacements
+from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
-    from p2pfl.models.replacements import Replacements
     from p2pfl.node.components import Components
+    from p2pfl.node.mode import ModeInputs
 
 _UNMIXED_CYCLES = 2
 """A node in company mixes about once in each cycle."""
@@ -41,69 +41,59 @@ _UNMIXED_CYCLES = 2
 class Restoring:
     """Sees every replacement of the model of a node in gossip.
 
-    Args:
-        saved: the checkpoint that the node starts from.
-        executor: reads and writes models.
-        serial: runs the learner between its steps.
-
     Attributes:
         capabilities: the bits that the node announces for it.
+        replacements: keeps the models that are replaced.
+        executor, serial: see `ModeInputs`.
     """
 
     def __init__(
-        self,
-        node: Components,
-        *,
-        keeper: Keeper,
-        store: ModelStore,
-        saved: Checkpoint,
-        executor: Executor,
-        serial: Executor,
-        spawn: Spawn,
+        self, node: Components, inputs: ModeInputs, keeper: Keeper, shared: SharedModel
     ) -> None:
+        saved, store = inputs.saved, keeper.store
         self._node = node
         self._state = node.state
         self.keeper = keeper
+        self.shared = shared
         self.store = store
-        self.executor = executor
-        self.serial = serial
-        self._spawn = spawn
+        self.executor = inputs.executor
+        self.serial = inputs.serial
+        self._spawn = inputs.spawn
         self._has_resumed = saved.age > 0
         self._caught_up_to = 0
         kept = (one.provenance for one in store.listing().models if one.reason == REPLACED)
-        self._replaced_before = next(kept, None)
-        self._has_replaced = self._replaced_before is not None
+        self.replacements = Replacements(node, store, self.executor, next(kept, None))
         self.origins = Origins(
             node,
             saved.provenance,
-            is_gossiping=lambda: not keeper.shared.has_common_end,
             is_trained=self._is_trained,
             raise_generation=self._raise_generation,
             on_anew=keeper.best.begin_anew,
         )
         self.capabilities: int = Capability.ORIGINS.value if node.config.shares_decisions else 0
+        node.state.before_replacement.append(self.before_replacement)
+        node.state.is_stranger = self.origins.is_stranger
+        if self.capabilities:
+            node.rpc.weights_riders.append(self.origins)
+            node.rpc.shuns, node.rpc.puts_off = self.origins.shuns, self.origins.puts_off
+
+    def end(self) -> None:
+        """Leave gossip, since a script goes on to a run by epochs, which keeps its own models."""
+        self.origins.is_gossiping = False
+        self.shared.end()
 
     @property
     def origin(self) -> Origin:
         """That of the node's model."""
         return self.origins.own
 
-    @cached_property
-    def replacements(self) -> Replacements:
-        """What keeps replaced models; it is loaded with the first."""
-        from p2pfl.models.replacements import Replacements
-
-        self._has_replaced = True
-        return Replacements(self._node, self.store, self.executor, self._replaced_before)
-
     def replaced(self) -> dict[str, Any] | None:
         """Describe the last replaced model, with the command that brings it back."""
-        return self.replacements.describe() if self._has_replaced else None
+        return self.replacements.describe()
 
     async def flush(self) -> None:
         """Write the replaced models; a checkpoint must wait for that."""
-        if self._has_replaced:
-            await self.replacements.flush()
+        await self.replacements.flush()
 
     def provenance(self, of_model: Provenance) -> Provenance:
         """Add to a checkpoint's description what a later restore must know."""
@@ -113,7 +103,7 @@ class Restoring:
 
     def before_replacement(self, age: int, cause: Cause) -> None:
         """Look at the model a last time, before weights of this age replace it."""
-        if self.keeper.shared.has_common_end:  # a run by epochs keeps its own models
+        if not self.origins.is_gossiping:
             return
         if cause.is_peers_model and self._loses_training(age, cause):
             # nothing is copied, since the node goes on with other arrays
@@ -158,7 +148,7 @@ class Restoring:
     def present(self) -> tuple[Vector, Provenance]:
         """Return the weights that have all of the node's training, which may still change."""
         keeper, state = self.keeper, self._state
-        present = keeper.latest().with_node_state(baseline=keeper.best.baseline())
+        present = keeper.latest_with_baseline()
         # the estimate of the mean stands still while a node is alone, and through a catch-up
         unestimated = steps_of(state.age) - steps_of(state.mean.age)
         if present.has_mean and unestimated > _UNMIXED_CYCLES * state.cycle_steps:
@@ -167,7 +157,7 @@ class Restoring:
 
     def _raise_generation(self, generation: int) -> None:
         """Go on with the same model under a higher generation."""
-        state, shared = self._state, self.keeper.shared
+        state, shared = self._state, self.shared
         before = generation_of(state.age)
         state.raise_generation(generation)
         # or it would count as replaced, and a node that misses a member would stop serving it
@@ -178,7 +168,7 @@ class Restoring:
 
     def share(self, model: Checkpoint) -> None:
         """Make this the model that is served while members are away."""
-        self.keeper.shared.model = model
+        self.shared.model = model
         if self.store.is_enabled:
             writing = self.keeper.results.keep(model.weights, model.provenance, SHARED)
             self._spawn(writing, name="shared model")

@@ -19,6 +19,7 @@ from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
     from p2pfl.node.exchange.moments import MomentSwaps
+    from p2pfl.node.hooks import Absence
 
 
 class LockstepMode:
@@ -35,12 +36,13 @@ class LockstepMode:
 
     takes_exchanges = False
     spending: Spending | None = None
+    absences: Absence | None = None
 
     def __init__(
         self, node: Components, *, keeper: Keeper, swaps: MomentSwaps | None, spawn: Spawn
     ) -> None:
         self._keeper = keeper
-        keeper.shared.has_common_end = True
+        self.trainer = node.progress
         relay = Relay(node, spawn)
         self.member = Member(
             me=node.id,

@@ -20,7 +20,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from p2pfl.absence.shared_model import SharedModel
 from p2pfl.core.events import FALL
 from p2pfl.core.generations import generation_of
 from p2pfl.core.parameters import Vector
@@ -49,6 +48,7 @@ class BestModel:
     """Compares each evaluation of the present model with the best one so far.
 
     Args:
+        latest: describes the present model.
         saved: describes the checkpoint that the node starts from.
 
     Attributes:
@@ -64,7 +64,7 @@ class BestModel:
         executor: Executor,
         results: ResultStore,
         writer: ModelWriter,
-        shared: SharedModel,
+        latest: Callable[[], Provenance],
         provenance: Provenance | None,
         saved: Provenance,
     ) -> None:
@@ -77,7 +77,7 @@ class BestModel:
         self._executor = executor
         self._results = results
         self._writer = writer
-        self._shared = shared
+        self._latest = latest
         self._watch = ScoreWatch()
         self._generation = generation_of(node.state.age)
         self._chosen_with = self._previous = provenance.score if provenance else None
@@ -253,7 +253,13 @@ class BestModel:
         return abs(score.samples - previous.samples) <= _FEW_ROWS_SHARE * previous.samples
 
     def on_evaluation(
-        self, score: Score, found: Evaluation, age: int, weights: Callable[[], Vector]
+        self,
+        score: Score,
+        found: Evaluation,
+        age: int,
+        weights: Callable[[], Vector],
+        *,
+        is_gossip: bool,
     ) -> None:
         """Take an evaluation of the present model; `weights` returns what was measured."""
         if self._is_outdated:
@@ -266,8 +272,8 @@ class BestModel:
             return
         # a loop has asked before, and has copied the weights only if the answer was yes
         has_weights = self.is_beaten_by(found) or not self._node.learner.is_loop
-        if not self._shared.has_common_end:
-            self._company.observe(self._shared.latest())
+        if is_gossip:  # in other modes all members have trained every model
+            self._company.observe(self._latest())
         is_best = has_weights and self.is_beaten_by(found)
         self._warn(score, found, age)
         self._previous = self._present = replace(score, is_exact=False, age=age)
@@ -275,7 +281,7 @@ class BestModel:
         is_restored, self._generation = generation_of(age) > self._generation, generation_of(age)
         self._has_fallen = FALL in self.warnings or (self._has_fallen and not is_restored)
         if is_best:
-            self.provenance = replace(self._shared.latest().of_model(MEAN), age=age, score=score)
+            self.provenance = replace(self._latest().of_model(MEAN), age=age, score=score)
             self._writer.pending[BEST] = self._results.model(weights(), self.provenance)
             self.evaluation, self._narrow = found, found.narrow_accuracy
             self._chosen_with, self._has_fallen = score, False
@@ -292,7 +298,8 @@ class BestModel:
         if not self._continues(score):
             self._watch = ScoreWatch()
         known = set(self.warnings)
-        changes, now, r2 = self._shared.record.changes, self._node.clock(), found.metrics.get("r2")
+        changes, now = self._node.member_record.changes, self._node.clock()
+        r2 = found.metrics.get("r2")
         narrow, momentum = found.narrow_accuracy, self._node.state.rule.momentum.factor
         overloaded = overloaded_members(self._node)
         self._watch.record(score, found.chance, age, changes, now, narrow, r2, momentum, overloaded)

@@ -9,8 +9,9 @@ and in the simulator.
     training/        the training cycle, checkpoints and kept models
     exchange/        both ends of an exchange, and fetching a peer's model
     peers/           requests, discovery, probes, trust, and what peers publish
+    members/         the record of members, and what operators have decided about them
+    mode.py          what differs between gossip, a run by epochs and a lockstep
     hooks.py         what the node asks of the features that stand on it
-    features.py      loads those on demand
     status.py        the status shown to peers, users and tools
 """
 

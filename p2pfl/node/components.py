@@ -17,6 +17,9 @@ from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
 from p2pfl.node.exchange.responder import Responder
+from p2pfl.node.members.decisions import Decisions
+from p2pfl.node.members.record import MemberRecord
+from p2pfl.node.members.roll_call import RollCall
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
@@ -43,6 +46,7 @@ class Components(Protocol):
     layout: Layout
     clock: Clock
     cpu_clock: Clock
+    today: Clock
     lateness: Lateness
     started_at: float
     transport: Transport
@@ -52,6 +56,9 @@ class Components(Protocol):
     state: GossipState
     members: Membership
     peers: PeerTable
+    member_record: MemberRecord
+    roll_call: RollCall
+    decisions: Decisions
     masses: MassTable
     recorder: Recorder
     throttle: Throttle

@@ -6,21 +6,19 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-
 from p2pfl.core.mismatch import CORRECTED, FROZEN, PLAIN
-from p2pfl.core.results.provenance import UNKNOWN, Provenance
+from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire import Value
 from p2pfl.node import mode_parts
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.training.trainer import Trainer
-from p2pfl.node.work import Spawn
-from p2pfl.ports import Checkpoint, Clock, Executor
+from p2pfl.node.weighting import WeightingRider
+from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
-    from p2pfl.node.hooks import Service
-    from p2pfl.node.mode import Routine
+    from p2pfl.node.hooks import Absence, Service
+    from p2pfl.node.mode import ModeInputs, Routine
 
 
 class GossipMode:
@@ -28,9 +26,7 @@ class GossipMode:
 
     Args:
         node: all its components exist already, but for `mode`, `peering` and `responder`.
-        executor: runs the learner.
-        queued_s: returns how long the calling thread has waited for a processor so far.
-        resumed: describes the checkpoint that the node starts from.
+        absences: see `Mode`; only with them does the node follow its members and spread decisions.
 
     Attributes:
         trainer: takes the cycles.
@@ -39,21 +35,15 @@ class GossipMode:
     takes_exchanges = True
 
     def __init__(
-        self,
-        node: Components,
-        *,
-        executor: Executor,
-        rng: np.random.Generator,
-        spawn: Spawn,
-        queued_s: Clock,
-        resumed: Provenance = UNKNOWN,
+        self, node: Components, inputs: ModeInputs, absences: Absence | None = None
     ) -> None:
-        self._resumed = resumed
+        self.absences = absences
+        self._resumed = resumed = inputs.saved.provenance
         self._node = node
         if resumed.node_state.training_time is not None:
             node.state.staleness.time.restore(*resumed.node_state.training_time)
         self.trainer = Trainer(
-            **mode_parts.trainer_arguments(node, executor, rng, spawn, queued_s),
+            **mode_parts.trainer_arguments(node, inputs),
             before_update=self._before_update,
             is_halted=self._is_halted,
             steps_allowed=node.speeds.steps_allowed,
@@ -62,6 +52,10 @@ class GossipMode:
         self.capabilities = mode_parts.exchange_capabilities(node)
         self.handlers: Handlers = {}
         self.loops: Mapping[str, Routine] = mode_parts.background_loops(node)
+        node.rpc.riders.append(WeightingRider(node))
+        if absences is not None:
+            node.rpc.riders += [node.decisions, absences]
+            self.capabilities |= node.decisions.capabilities
 
     @property
     def update_rule(self) -> list[str]:
@@ -74,10 +68,12 @@ class GossipMode:
         self.handlers = {**self.handlers, **service.handlers}
         self.loops = {**self.loops, name: service.run}
 
-    def _before_update(self) -> None:
+    async def _before_update(self) -> None:
         run = self._node.current_run
         if run is not None and run.is_early():
             self._node.progress.cycles_of_run = 0  # or it might end before the others have trained
+        if self.absences is not None:
+            await self.absences.before_update()
 
     def _is_halted(self) -> bool:
         run = self._node.current_run
@@ -98,10 +94,12 @@ class GossipMode:
 
     async def provenance(self) -> Provenance:
         """Tell who has trained the model, and when they last did so together."""
-        keeper, restoring = self._node.keeper, self._node.restoring
+        absences, restoring = self.absences, self._node.restoring
         if restoring is not None:  # the last checkpoint may be the only copy of a replaced model
             await restoring.flush()
-        provenance = await keeper.before_checkpoint() if keeper else self._node.result().provenance
+        provenance = (
+            await absences.before_checkpoint() if absences else self._node.result().provenance
+        )
         state = self._node.state
         time = state.staleness.time.saved(state.age, self._node.clock())
         provenance = provenance.with_node_state(training_time=time)

@@ -1,4 +1,4 @@
-"""What a node asks of the features that stand on it; `features.py` loads them.
+"""What a node asks of the features that stand on it; `p2pfl/modes.py` builds them.
 
 The node calls these hooks and acts on their answers. A feature assigns to nothing of the node.
 """
@@ -10,10 +10,11 @@ from typing import Any, Protocol
 
 from p2pfl.core.exchange.step_counts import StepCounts
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.node_state import Denial, KnownMember
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.ports import Evaluation, State
+from p2pfl.node.peers.rpc import Rider
+from p2pfl.node.result import Result
+from p2pfl.ports import Checkpoint, Evaluation, State
 
 
 class Service(Protocol):
@@ -33,6 +34,10 @@ class Service(Protocol):
 
 class Run(Service, Protocol):
     """Gives the gossip of some sites a beginning and an end."""
+
+    @property
+    def members_needed(self) -> int:
+        """How many members the run gathers before it begins."""
 
     def is_early(self) -> bool:
         """Return whether its sites have yet to meet, so that cycles do not count for the end."""
@@ -68,6 +73,17 @@ class Run(Service, Protocol):
         """Return the entry `progress` of the status."""
 
 
+class Finishing(Protocol):
+    """Ends a run with a model that its sites have signed."""
+
+    @property
+    def result_run(self) -> int | None:
+        """The number of the run whose model the node would end with, if there is one."""
+
+    async def finish(self) -> None:
+        """Ask for the run to end now."""
+
+
 class SpeedWatch(Protocol):
     """Follows how fast the members train; `speeds.py` explains each method."""
 
@@ -96,8 +112,32 @@ class SpeedWatch(Protocol):
         """Return what is to be said of members that count too little."""
 
 
-class ClassCounts(Protocol):
-    """Knows what the members have stated of their classes."""
+class Absence(Rider, Protocol):
+    """Keeps what absent members have taught a model in gossip: the shared model and its classes."""
+
+    async def tick(self) -> None:
+        """Wait for a moment, and then look at the members unless an update has done so."""
+
+    async def before_update(self) -> None:
+        """Look at the model before the node adds an update of its own."""
+
+    async def before_checkpoint(self) -> Provenance:
+        """Describe the model that is about to be saved, with the members and the teacher."""
+
+    def teacher_for(self, request: bytes) -> Checkpoint | None:
+        """Return the teacher that a peer asks for, if this node may give it."""
+
+    def at_risk(self, model: Provenance) -> list[str]:
+        """Return the names of the absent members whose data this model may have forgotten."""
+
+    def kept_classes(self) -> list[dict[str, Any]]:
+        """Say whose classes are kept, and since when."""
+
+    def only_of(self, member: str) -> list[int | str] | None:
+        """Name or number the classes of which a member had nearly all rows; None if unknown."""
+
+    def last_together(self) -> Mapping[str, str]:
+        """Return the names by id of those who last trained together."""
 
     def are_alike(self, member: str, others: Iterable[str]) -> bool:
         """Return whether the counts show that a member has the classes of each of the others."""
@@ -119,14 +159,20 @@ class Replacing(Protocol):
 class Keeping(Protocol):
     """Keeps models besides the latest, and watches their scores."""
 
-    async def run(self) -> None:
-        """Write what is to be kept, until cancelled."""
+    async def write_due(self) -> None:
+        """Write what is to be kept, as far as the disk's wear allows."""
 
     async def flush(self) -> None:
         """Write it now."""
 
-    async def before_update(self) -> None:
-        """Look at the model before the node adds an update of its own."""
+    def choose(self, *, sealed: bool = True) -> Result:
+        """Return the node's result; see `Node.result`."""
+
+    def model(self, name: str) -> Checkpoint | None:
+        """Return the model of this name or id; None stands for the node's own."""
+
+    def kept_at(self, name: str) -> float | None:
+        """Return what changes when this name passes to another model; None if its model trains."""
 
     def on_new_data(self) -> None:
         """Note that this node has got training data which earlier models have not seen."""
@@ -151,30 +197,6 @@ class Keeping(Protocol):
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
     ) -> tuple[Evaluation, int, str] | None:
         """Return the evaluation, age and name of a kept model that users get instead."""
-
-    async def before_checkpoint(self) -> Provenance:
-        """Describe the model that is about to be saved."""
-
-    def at_risk(self, model: Provenance) -> list[str]:
-        """Return the names of the absent members whose data this model may have forgotten."""
-
-    def kept_classes(self) -> list[dict[str, Any]]:
-        """Say whose classes are kept, and since when."""
-
-    def absences_in_gossip(self) -> ClassCounts | None:
-        """Return what follows the members' classes; None in a run by epochs or a lockstep."""
-
-    def known_members(self) -> tuple[KnownMember, ...]:
-        """Return the peers that have trained in this run or are denied, also the absent ones."""
-
-    def today(self) -> float:
-        """Return the Unix seconds that their dates compare with."""
-
-    def retired(self) -> dict[str, str]:
-        """Return the names by id of the members that an operator has retired."""
-
-    def denials(self) -> dict[str, Denial]:
-        """Return what operators have denied for the whole swarm, by id."""
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score that members may read, by kind."""

@@ -1,23 +1,73 @@
 """The way in which a node trains with the others: by gossip, by epochs, or in lockstep.
 
-A node chooses when it is built. Only a script states its epochs later, so its node begins in gossip
-and changes its mode once (`Node.begin_planned_run`).
+Whoever builds a node passes in the function that makes its mode; see `p2pfl/modes.py`. Only a
+script states its epochs later, so its node begins in gossip and changes its mode once
+(`Node.begin_planned_run`).
 """
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Coroutine, Mapping
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 
+import numpy as np
+
+from p2pfl.config import StopConfig
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire import Value
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.ports import Checkpoint
+from p2pfl.node.work import Lock, Post, Serial, Spawn
+from p2pfl.ports import Checkpoint, Clock, Executor, ModelStore
 
 if TYPE_CHECKING:
+    from p2pfl.node.exchange.moments import MomentSwaps
+    from p2pfl.node.hooks import Absence
     from p2pfl.node.training.privacy import Spending
+    from p2pfl.node.training.progress import Progress
+    from p2pfl.node.training.trainer import Trainer
 
 Routine: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+
+
+class Script(NamedTuple):
+    """When a script's run by epochs stops, and what connects its thread to the node's."""
+
+    stop: StopConfig
+    lock: Lock | None = None
+    post: Post = operator.call
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModeInputs:
+    """What a mode is built from, besides the node's components.
+
+    Attributes:
+        saved: the checkpoint that the node starts from.
+        executor: reads and writes `models`.
+        serial: runs the learner between its steps.
+        queued_s: returns how long the calling thread has waited for a processor so far.
+        swaps: shares the optimizer's moments, if the node does that.
+        script: is given when a running node turns from gossip to a run by epochs.
+    """
+
+    saved: Checkpoint
+    models: ModelStore | None
+    executor: Executor
+    serial: Serial
+    rng: np.random.Generator
+    spawn: Spawn
+    queued_s: Clock
+    swaps: MomentSwaps | None
+    script: Script | None = None
+
+    def without_arrays(self) -> ModeInputs:
+        """Return inputs that can be kept, since they only describe the checkpoint."""
+        empty, saved = Checkpoint(np.empty(0, np.float32), None, None, 0, 0, 0), self.saved
+        return replace(
+            self, saved=replace(empty, is_last=saved.is_last, provenance=saved.provenance)
+        )
 
 
 class Mode(Protocol):
@@ -29,6 +79,7 @@ class Mode(Protocol):
         loops: run beside `train` for as long as the node does, by the names of their tasks.
         takes_exchanges: whether peers may mix their models with this node's.
         spending: schedules the steps of a private node; None without privacy.
+        absences: keeps what absent members have taught; only gossip with kept models has it.
     """
 
     capabilities: int
@@ -36,6 +87,11 @@ class Mode(Protocol):
     loops: Mapping[str, Routine]
     takes_exchanges: bool
     spending: Spending | None
+    absences: Absence | None
+
+    @property
+    def trainer(self) -> Trainer | Progress:
+        """Takes the cycles, or only counts them if a script takes its own steps."""
 
     @property
     def update_rule(self) -> list[str]:

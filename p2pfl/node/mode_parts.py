@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+from functools import partial
 from typing import TYPE_CHECKING, Any
-
-import numpy as np
 
 from p2pfl.core.wire import Value
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.node.work import Spawn
-from p2pfl.ports import Clock, Executor
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
-    from p2pfl.node.mode import Routine
+    from p2pfl.node.hooks import Keeping
+    from p2pfl.node.mode import ModeInputs, Routine
+
+TICK_S = 0.5
+"""Between two looks at the members and at the models that are to be written."""
 
 
 def exchange_capabilities(node: Components) -> int:
@@ -26,10 +28,22 @@ def background_loops(node: Components) -> dict[str, Routine]:
     """Return the loops that save and describe the model, by the names of their tasks."""
     loops: dict[str, Routine] = {"checkpoints": node.checkpointer.run}
     if node.keeper is not None:
-        loops["keeper"] = node.keeper.run
+        loops["keeper"] = partial(_keep_up, node, node.keeper)
     if node.status is not None:
         loops["sketches"] = node.status.sketch
     return loops
+
+
+async def _keep_up(node: Components, keeper: Keeping) -> None:
+    """Follow the members, and write what is due; this loop outlasts a script's change of mode."""
+    while True:
+        if (absences := node.mode.absences) is not None:
+            await absences.tick()
+        else:
+            await asyncio.sleep(TICK_S)
+            node.roll_call.observe()
+        await node.decisions.denying.save_news()
+        await keeper.write_due()
 
 
 def optimizer_fields(node: Components) -> dict[str, Value]:
@@ -45,10 +59,9 @@ def optimizer_fields(node: Components) -> dict[str, Value]:
     }
 
 
-def trainer_arguments(
-    node: Components, executor: Executor, rng: np.random.Generator, spawn: Spawn, queued_s: Clock
-) -> dict[str, Any]:
+def trainer_arguments(node: Components, inputs: ModeInputs) -> dict[str, Any]:
     """Return the arguments of a `Trainer` that are the same in both modes."""
+    spawn = inputs.spawn  # the lambda below must not hold the checkpoint
     return {
         "config": node.config,
         "learner": node.learner,
@@ -61,9 +74,9 @@ def trainer_arguments(
         "keeper": node.keeper,
         "recorder": node.recorder,
         "clock": node.clock,
-        "rng": rng,
-        "executor": executor,
-        "queued_s": queued_s,
+        "rng": inputs.rng,
+        "executor": inputs.serial,
+        "queued_s": inputs.queued_s,
         "cpu_clock": node.cpu_clock,
         "lateness": node.lateness,
         "scratch": node.scratch,

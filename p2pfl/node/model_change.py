@@ -73,8 +73,7 @@ class NodeView:
     @property
     def denials(self) -> Mapping[str, Denial]:
         """What operators have denied or allowed again, by id."""
-        keeper = self._node.keeper
-        return keeper.shared.record.denials if keeper else {}
+        return self._node.member_record.denials
 
     @property
     def is_vacating(self) -> bool:

@@ -20,24 +20,27 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document
+from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import AGE_MAX, RoundSync, ShareUpdates, SwapMoments
+from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
 from p2pfl.errors import ConfigError
-from p2pfl.node import features
 from p2pfl.node.config_checks import check_config, check_throttle, drop_unusable_plan, with_draws
 from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
+from p2pfl.node.exchange.moments import MomentSwaps
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.lifetime import Lifetime, PeerTasks
-from p2pfl.node.mode_parts import trainer_arguments
+from p2pfl.node.members.decisions import Decisions
+from p2pfl.node.members.roll_call import RollCall
+from p2pfl.node.mode import Mode, ModeInputs, Script
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
@@ -53,8 +56,7 @@ from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.trainer import Trainer
-from p2pfl.node.weighting import WeightingRider
-from p2pfl.node.work import Post, Serial
+from p2pfl.node.work import Lock, Post, Serial
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -76,9 +78,7 @@ from p2pfl.ports import (
 
 if TYPE_CHECKING:
     from p2pfl.core.links.data_plan import DataPlan
-    from p2pfl.node.exchange.moments import MomentSwaps
-    from p2pfl.node.hooks import Run
-    from p2pfl.node.mode import Mode
+    from p2pfl.node.hooks import Finishing, Keeping, Replacing, Run
 
 
 class Node:
@@ -99,6 +99,9 @@ class Node:
         members: the failure detector, which judges the peers that this node hears or hears of.
         trust: checks signatures, and suspends or bans peers for their faults.
         peers: says who is in the swarm: those `members`, and the ones that they vouch for.
+        member_record: says which of them train, are away or are excluded, also after they are gone.
+        roll_call: keeps that record current.
+        decisions: enforces and spreads what operators have decided about members.
         masses: says how much each member's data count.
         speeds: says how much they really do, and holds a fast node back if it is to wait.
         incompatible: remembers the nodes that cannot mix with this one, and why.
@@ -135,6 +138,9 @@ class Node:
         rng: the source of all randomness.
         saved: the checkpoint to resume from; None starts from the swarm's initial weights.
         models: keeps the shared, the best and earlier models; None keeps none.
+        mode: makes the mode, once the other components exist. `p2pfl.modes.choose_mode` takes
+            the one that the settings and the learner call for; None is gossip alone, which
+            keeps no `models` and hosts no run.
         signer: signs snapshots; None where nothing is signed.
         revocations: revoked and locally denied nodes.
         evidence: stores the proof when a peer is banned; may block on the disk.
@@ -150,7 +156,7 @@ class Node:
 
     Raises:
         ConfigError: see `check_config`; or the rate limit is too low for one exchange, or the
-            throttle needs a `monitor` and there is none.
+            throttle needs a `monitor` and there is none, or there are `models` but no `mode`.
     """
 
     config: NodeConfig
@@ -161,11 +167,11 @@ class Node:
     mode: Mode
     trainer: Trainer | Progress
     peering: Peering
-    keeper: features.Keeper | None
-    restoring: features.Restoring | None = None
+    keeper: Keeping | None = None
+    restoring: Replacing | None = None
     current_run: Run | None = None
-    sealer: features.Sealer | None = None
-    lockstep: features.Member | None = None
+    sealer: Finishing | None = None
+    lockstep: object | None = None
     puller: Puller
     convert: Callable[[StoredModel], Checkpoint | None] | None = None
     expects_new_model: Callable[[], bool] | None = None
@@ -187,6 +193,7 @@ class Node:
         rng: np.random.Generator,
         saved: Checkpoint | None = None,
         models: ModelStore | None = None,
+        mode: Callable[[Node, ModeInputs], Mode] | None = None,
         signer: Signer | None = None,
         revocations: RevocationList | None = None,
         evidence: Callable[[EquivocationProof], None] | None = None,
@@ -209,6 +216,8 @@ class Node:
             )
         if config.stop.members and models is None:
             raise ConfigError("stop.members needs a node that keeps models")
+        if models is not None and mode is None:
+            raise ConfigError("a Node with models also needs mode=p2pfl.modes.choose_mode")
         check_throttle(config, learner.layout, monitor)
         self.keeps_models = models is not None and models.is_enabled
         self.has_sealer = asyncio.Event()
@@ -219,7 +228,6 @@ class Node:
         self.lateness = Lateness()
         self._rng = rng
         self._executor = executor
-        self._learner_executor = learner_executor or executor
         self.scratch = scratch
         self.memory_estimate_bytes = memory_estimate_bytes
         is_resumed = saved is not None
@@ -239,8 +247,23 @@ class Node:
         self._proofs = ProofQueue(evidence, executor, self._spawn)
         self._build_peers(saved, signer, revocations, first_seq, home)
         self._build_exchanges()
-        self._build_storage(saved, pace, store, models)
-        self._choose_mode(saved, models, queued_s)
+        self._build_member_record(saved, models)
+        self._build_checkpointer(pace, store)
+        inputs = ModeInputs(
+            saved=saved,
+            models=models,
+            executor=executor,
+            serial=Serial(learner_executor or executor),
+            rng=rng,
+            spawn=self._spawn,
+            queued_s=queued_s,
+            swaps=self._swaps,
+        )
+        self._make_mode: Callable[[Node, ModeInputs], Mode] = mode or GossipMode
+        self._mode_inputs = inputs.without_arrays()
+        self.mode = self._make_mode(self, inputs)
+        self.trainer = self.mode.trainer
+        self.rpc.announced |= self.mode.capabilities
         self._build_what_calls_the_mode()
         self._lifetime = Lifetime(
             node=self,
@@ -411,8 +434,6 @@ class Node:
         if moments is None:
             self.rpc.announced &= ~Capability.MOMENTS.value
             return None
-        from p2pfl.node.exchange.moments import MomentSwaps
-
         return MomentSwaps(
             moments=moments, peers=self.peers, rpc=self.rpc, rng=self._rng, spawn=self._spawn
         )
@@ -458,16 +479,16 @@ class Node:
             spawn=self._spawn,
         )
 
-    def _build_storage(
-        self,
-        saved: Checkpoint,
-        pace: CheckpointPace,
-        store: Store | None,
-        models: ModelStore | None,
-    ) -> None:
-        self.keeper = None
-        if models is not None:
-            self.keeper = features.Keeper(self, models, self._executor, saved)
+    def _build_member_record(self, saved: Checkpoint, models: ModelStore | None) -> None:
+        """A node without `models` has no calendar and calls no roll, so its record stays empty."""
+        # a `ModelStore` needs only `now`
+        self.today: Clock = getattr(models, "today", models.now) if models else lambda: 0.0
+        self.speeds = Speeds(self, saved.provenance.node_state.members)
+        self.roll_call = RollCall(self, saved.provenance if models else UNKNOWN)
+        self.member_record = self.roll_call.record
+        self.decisions = Decisions(self, self.roll_call)
+
+    def _build_checkpointer(self, pace: CheckpointPace, store: Store | None) -> None:
         self.checkpointer = Checkpointer(
             config=self.config,
             store=store,
@@ -484,117 +505,8 @@ class Node:
             complete=lambda saved: self.mode.complete(saved),
         )
 
-    def _choose_mode(self, saved: Checkpoint, models: ModelStore | None, queued_s: Clock) -> None:
-        self.speeds = Speeds(self, saved.provenance.node_state.members)
-        if self.config.stop.members and self.learner.is_loop:
-            assert self.keeper is not None
-            self.mode = lockstep = features.LockstepMode(
-                self, keeper=self.keeper, swaps=self._swaps, spawn=self._spawn
-            )
-            self.trainer, self.lockstep = self.progress, lockstep.member
-        else:
-            self._serial = Serial(self._learner_executor)
-            no_arrays = Checkpoint(np.empty(0, np.float32), None, None, 0, 0, 0)
-            self._resumed = replace(no_arrays, is_last=saved.is_last, provenance=saved.provenance)
-            self.rpc.riders.append(WeightingRider(self))
-            if self.learner.plan is None:
-                self._build_gossip(saved, queued_s)
-                self._build_restoring(saved, models)
-            else:
-                self._build_task_by_epochs(queued_s)
-        self.rpc.announced |= self.mode.capabilities
-
-    def _build_gossip(self, saved: Checkpoint, queued_s: Clock) -> None:
-        self.mode = gossip = GossipMode(
-            self,
-            executor=self._serial,
-            rng=self._rng,
-            spawn=self._spawn,
-            queued_s=queued_s,
-            resumed=saved.provenance,
-        )
-        self.trainer = gossip.trainer
-        if self.keeper is not None:
-            absences = self.keeper.follow_absences(self._spawn)
-            self.rpc.riders += [self.keeper.decisions, absences]
-            gossip.capabilities |= self.keeper.decisions.capabilities
-        if not self.learner.has_data:  # it may be the host through which the members of a run meet
-            self.incompatible.may_host = True
-            relay = features.OnDemand(
-                Capability.LOCKSTEP, RoundSync, lambda: features.Relay(self, self._spawn)
-            )
-            host = features.OnDemand(
-                Capability.UPDATES,
-                ShareUpdates,
-                lambda: features.Host(self, self.sealer, self._spawn),
-            )
-            gossip.attach("rounds", relay)
-            gossip.attach("updates", host)
-        can_seal = self.config.seal and self.keeps_models and not self.learner.is_loop
-        if can_seal and self.keeper is not None:
-            run = features.SealedRun(
-                self,
-                keeper=self.keeper,
-                saved=saved,
-                serial=self._serial,
-                finished=gossip.trainer.finished,
-                spawn=self._spawn,
-            )
-            gossip.attach("sealer", run)
-            self._attach(run)
-
-    def _build_restoring(self, saved: Checkpoint, models: ModelStore | None) -> None:
-        if self.keeper is None or models is None:
-            return
-        self.restoring = features.Restoring(
-            self,
-            keeper=self.keeper,
-            store=models,
-            saved=saved,
-            executor=self._executor,
-            serial=self._serial,
-            spawn=self._spawn,
-        )
-        self.state.before_replacement.append(self.restoring.before_replacement)
-        self.state.is_stranger = self.restoring.origins.is_stranger
-        if self.restoring.capabilities:
-            origins = self.restoring.origins
-            self.rpc.weights_riders.append(origins)
-            self.rpc.shuns, self.rpc.puts_off = origins.shuns, origins.puts_off
-            self.rpc.announced |= self.restoring.capabilities
-
-    def _build_task_by_epochs(self, queued_s: Clock) -> None:
-        run = self._planned_run(self.config.stop)
-        arguments = trainer_arguments(self, self._serial, self._rng, self._spawn, queued_s)
-        self.trainer = trainer = features.TaskTrainer(self, run, **arguments)
-        self.mode = features.EpochsMode(self, run, trainer, trainer.spending)
-
-    def _planned_run(
-        self, stop: StopConfig, lock: features.Lock | None = None, post: Post = operator.call
-    ) -> features.PlannedRun:
-        assert self.keeper is not None
-        assert self.learner.plan is not None
-        run = features.PlannedRun(
-            self,
-            plan=self.learner.plan,
-            stop=stop,
-            keeper=self.keeper,
-            saved=self._resumed,
-            serial=self._serial,
-            spawn=self._spawn,
-            rng=self._rng,
-            lock=lock,
-            post=post,
-        )
-        self._attach(run)
-        return run
-
-    def _attach(self, run: features.SealedRun) -> None:
-        self.current_run, self.sealer = run, run.sealer
-        self.has_sealer.set()
-        self.rpc.weights_riders.append(run.credit)
-        self.rpc.on_outcome, self.rpc.is_of_other_run = run.credit.on_exchange, run.keeps_apart
-        self.documents.activate()
+    def _teacher_for(self, request: bytes) -> Checkpoint | None:
+        return self.mode.absences.teacher_for(request) if self.mode.absences else None
 
     def _build_what_calls_the_mode(self) -> None:
         self.peering = Peering(
@@ -613,7 +525,7 @@ class Node:
             spawn=self._spawn,
         )
         self.responder = Responder(
-            teacher_for=self.keeper.teacher_for if self.keeper else lambda _: None,
+            teacher_for=self._teacher_for,
             documents=self.documents,
             me=self.id,
             config=self.config,
@@ -657,15 +569,16 @@ class Node:
         self._lifetime.is_crashing = True
 
     def begin_planned_run(
-        self, stop: StopConfig, lock: features.Lock | None = None, post: Post = operator.call
-    ) -> features.PlannedRun:
+        self, stop: StopConfig, lock: Lock | None = None, post: Post = operator.call
+    ) -> Run:
         """Change from gossip to a run by epochs, since a loop states its plan after joining."""
-        run = self._planned_run(stop, lock, post)
-        self.mode = features.EpochsMode(self, run, None, self.mode.spending)
+        inputs = replace(self._mode_inputs, script=Script(stop, lock, post))
+        self.mode = self._make_mode(self, inputs)
         self._lifetime.mode_changed.set()
-        self.rpc.announced |= run.capabilities
-        self.responder.handlers |= run.handlers
-        return run
+        self.rpc.announced |= self.mode.capabilities
+        self.responder.handlers |= self.mode.handlers
+        assert self.current_run is not None
+        return self.current_run
 
     def result(self, *, sealed: bool = True) -> Result:
         """Return the model that users get now, with its name, age and score, and the reason.

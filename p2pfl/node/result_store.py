@@ -103,6 +103,7 @@ class ResultStore:
             layout than the node, since a table's layout changes with its spec.
         score_history: returns the `Provenance.score_history` of the node's present run.
         test_set: the `Score.test_set` of the node's present test data.
+        today: returns the Unix seconds by which models and seals are dated.
     """
 
     def __init__(self, node: Components, store: ModelStore, writer: ModelWriter) -> None:
@@ -111,6 +112,7 @@ class ResultStore:
         self._writer = writer
         self._state = node.state
         self._learner = node.learner
+        self.today = node.today
         self.score_history: Callable[[], str] = lambda: ""
         self.test_set = 0.0
         self.sealed: Checkpoint | None = None
@@ -126,10 +128,6 @@ class ResultStore:
     def now(self) -> float:
         """Return the Unix seconds by which stored models are ordered."""
         return self._store.now()
-
-    def today(self) -> float:
-        """Return the Unix seconds by which models and seals are dated."""
-        return getattr(self._store, "today", self._store.now)()  # a `ModelStore` needs only `now`
 
     @property
     def disk_fault(self) -> str:

@@ -196,8 +196,7 @@ class Speeds:
         ]
 
     def _has_like_data(self, member: str, others: list[str]) -> bool:
-        keeper = self._node.keeper
-        classes = keeper.absences_in_gossip() if keeper else None
+        classes = self._node.mode.absences
         return classes is not None and classes.are_alike(member, others)
 
     def _slow_warning(self, slow: set[str]) -> str:

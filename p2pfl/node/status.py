@@ -163,7 +163,8 @@ def describe(node: Components) -> dict[str, Any]:
     measured, own, shared = node.progress.evaluation, node.progress.own_score, node.status
     of_score = node.keeper.public_warnings() if node.keeper else {}
     result = node.result()
-    at_risk = node.keeper.at_risk(node.result(sealed=False).provenance) if node.keeper else []
+    absences = node.mode.absences
+    at_risk = absences.at_risk(node.result(sealed=False).provenance) if absences else []
     absent = one_line(list_text(at_risk, 4)) if at_risk else ""
     weighted, shares = weighting.describe(node)
     actual_shares = node.speeds.actual_shares(shares)
@@ -210,8 +211,8 @@ def describe(node: Components) -> dict[str, Any]:
         "measured_ago_s": round(now - measured.at, 3) if measured else None,
         "result": {"model": result.name, "reason": result.reason, "age": steps_of(result.age)},
         "may_have_forgotten": at_risk,
-        "kept_classes": node.keeper.kept_classes() if node.keeper else [],
-        "retired": node.keeper.retired() if node.keeper else {},
+        "kept_classes": absences.kept_classes() if absences else [],
+        "retired": node.member_record.retired(),
         "replaced": node.restoring.replaced() if node.restoring else None,
         "rows": node.learner.samples if node.config.tells_samples else None,
         "refused_reload": refusal or None,

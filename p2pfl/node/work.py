@@ -33,6 +33,16 @@ Post: TypeAlias = Callable[[Callable[[], None]], None]
 """Has the node's thread call a function, without waiting for it."""
 
 
+class Lock(Protocol):
+    """What is used of a `threading.Lock`."""
+
+    def acquire(self, blocking: bool = True) -> bool:
+        """Take it; False if it is taken and the caller would not wait."""
+
+    def release(self) -> None:
+        """Give it back."""
+
+
 class Spawn(Protocol):
     """Runs a coroutine in the node's TaskGroup."""
 

@@ -78,7 +78,7 @@ class SealedRun:
             finished=finished,
             has_outgrown_seal=keeper.has_outgrown_seal,
             to_seal=keeper.to_seal,
-            record=keeper.shared.record,
+            record=node.member_record,
             credit=self.credit,
             differs=node.rpc.has_other_settings,
             callers=node.puller.callers,
@@ -90,6 +90,11 @@ class SealedRun:
         ).value
         self._node = node
         self.handlers: Handlers = {CopyModel: copies}
+
+    @property
+    def members_needed(self) -> int:
+        """How many members the run gathers before it begins."""
+        return self.sealer.sealing.members
 
     async def run(self) -> None:
         """Seal models until cancelled, or until the node may leave."""

@@ -33,6 +33,7 @@ from p2pfl.config import NodeConfig, PrivacyConfig, StatusConfig
 from p2pfl.core.events import Event, Fault
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.errors import P2pflError
+from p2pfl.modes import choose_mode
 from p2pfl.node import Node, check_config
 from p2pfl.node.model_change import convert_checkpoint, run_following
 from p2pfl.node.peers.documents import keep_documents
@@ -314,6 +315,7 @@ class World:
             first_seq=host.first_seq,
             saved=saved,
             models=models if program.keeps_models and not self._is_lean else None,
+            mode=choose_mode,
             signer=self.signer(disk.node) if self._signs else None,
         )
         host.starts += 1

@@ -15,6 +15,7 @@ from p2pfl.updates.run import PlannedRun
 from p2pfl.updates.task import TaskTrainer
 
 if TYPE_CHECKING:
+    from p2pfl.node.hooks import Absence
     from p2pfl.node.training.privacy import Spending
 
 
@@ -26,6 +27,7 @@ class EpochsMode:
     """
 
     takes_exchanges = True  # from guests; `PlannedRun.keeps_apart` refuses all others
+    absences: Absence | None = None
 
     def __init__(
         self,
@@ -41,6 +43,7 @@ class EpochsMode:
         if trainer is not None:
             self.loops = {**self.loops, "sealer": trainer.follow_run}
         self.spending = spending
+        self.trainer = trainer or node.progress
         self._node = node
         self._run = run
         self._trainer = trainer
@@ -59,7 +62,8 @@ class EpochsMode:
 
     async def provenance(self) -> Provenance:
         """Tell who has trained the model."""
-        return self._run.provenance(await self._run.keeper.before_checkpoint())
+        self._node.roll_call.observe()
+        return self._run.provenance(self._run.keeper.latest_with_baseline())
 
     async def complete(self, saved: Checkpoint) -> Checkpoint:
         """Put the common model into a checkpoint, with a record of the updates in it."""

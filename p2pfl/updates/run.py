@@ -32,7 +32,7 @@ from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
 from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.node.mode import Routine
 from p2pfl.node.training.stop import Finished
-from p2pfl.node.work import Post, Serial, Spawn
+from p2pfl.node.work import Lock, Post, Serial, Spawn
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.results.rules import wording
 from p2pfl.results.rules.phases import Phase as SealPhase
@@ -47,7 +47,7 @@ from p2pfl.updates.members.quota import Quota, quota_for
 from p2pfl.updates.members.start import first_remedies, first_replica, own_seat, starting_run
 from p2pfl.updates.replication.handoff import Cycle, Draft, ForGuests, OwnStatistics, ToNode
 from p2pfl.updates.replication.holder import BUSY_S
-from p2pfl.updates.replication.inbox import Lock, NoLock
+from p2pfl.updates.replication.inbox import NoLock
 from p2pfl.updates.replication.last_model import LastModel
 from p2pfl.updates.reporting.advice import Advice
 from p2pfl.updates.reporting.arrivals import Arrivals
@@ -102,7 +102,6 @@ class PlannedRun(SealedRun):
         post: Post,
     ) -> None:
         self.plan, self.keeper = plan, keeper
-        keeper.shared.has_common_end = True
         seat = own_seat(node, plan)
         earlier = from_text(saved.provenance.progress, saved.provenance.trained_by)
         result = keeper.sealed.provenance if keeper.sealed else None
@@ -177,11 +176,6 @@ class PlannedRun(SealedRun):
     def number(self) -> int:
         """That of the run."""
         return self._number if self.course.shares_updates else self._sealing.ledger.own.run
-
-    @property
-    def members_needed(self) -> int:
-        """How many members the run gathers before it begins."""
-        return self._sealing.members
 
     @property
     def final(self) -> Seal | None:

@@ -131,8 +131,10 @@ def test_the_next_run_keeps_nothing_of_a_member_that_has_withdrawn():
         await asyncio.sleep(1)
         assert kept(a) == [2]
         for host in a, b:
-            host.node.keeper.shared.record.on_run(2)
-        assert "c" not in [one.name for one in (await a.node.keeper.before_checkpoint()).members]
+            host.node.member_record.on_run(2)
+        assert "c" not in [
+            one.name for one in (await a.node.mode.absences.before_checkpoint()).members
+        ]
         await asyncio.sleep(2)
         assert kept(a) == []
 

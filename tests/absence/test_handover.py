@@ -19,7 +19,7 @@ def test_a_node_that_lags_behind_the_peer_who_asks_gives_no_teacher():
         await world.stop(c)
         await asyncio.sleep(2)
         assert kept(a) == [2]
-        age, answer = a.node.state.age, a.node.keeper.teacher_for
+        age, answer = a.node.state.age, a.node.mode.absences.teacher_for
         assert np.array_equal(answer(request(age)).weights, a.node.learner._teacher.weights)
         assert answer(request(2 * age)) is None
 

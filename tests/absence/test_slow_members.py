@@ -155,6 +155,6 @@ def test_nobody_is_slow_in_a_run_with_an_end_or_in_robust_mode(keys):
         async with stalling(c.context, 0.2, 0.01):
             await asyncio.sleep(15)
             assert not a.node.speeds.paces().lagging
-            assert not a.node.keeper.shared.record.away
+            assert not a.node.member_record.away
 
     play(story, **keys)

@@ -24,6 +24,7 @@ from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.machine.worker import Worker
+from p2pfl.modes import choose_mode
 from p2pfl.node import Node
 from tests.node.swarm import Memory, Quadratic
 
@@ -92,6 +93,7 @@ async def live_node(
     target = np.random.default_rng([len(name), *name.encode()]).standard_normal(SIZE)
     settings = {"name": name, "swarm": "kitchen", "limits": limits, **QUICK, **config}
     node = Node(
+        mode=choose_mode,
         node_id=key.node,
         incarnation=incarnation,
         config=NodeConfig.model_validate(settings),

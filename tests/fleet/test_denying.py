@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 
 
 def denied(host):
-    denials = host.node.keeper.denials()
+    denials = host.node.member_record.denied()
     assert sorted(denials.keys() - {host.node.id}) == describe(host.node)["denied"]
     return sorted(one.name for one in denials.values())
 
@@ -43,7 +43,7 @@ def test_a_live_member_is_shut_out_of_the_swarm_and_its_seals_and_is_let_in_at_a
         mixes = c.node.state.mixes
         await asyncio.sleep(5)
         assert (denied(b), company(b), kept(b), c.node.state.mixes) == (["c"], ["a"], [], mixes)
-        assert b.node.keeper.denials()[c.node.id].by == "a"
+        assert b.node.member_record.denied()[c.node.id].by == "a"
         assert sorted(b.node.result().provenance.sealed.seal.candidate.roster.values()) == [*"ab"]
         with pytest.raises(ConfigError, match=r"[ab] refuses this node, so it may deny nobody"):
             await deny_at(c, "a")
@@ -85,7 +85,7 @@ def test_it_survives_damage_to_the_newest_checkpoint():
 
 def test_a_node_that_slept_through_the_allowance_does_not_undo_it_even_if_its_clock_is_ahead():
     async def story(world, a, b, c, d):
-        a.node.keeper.shared.today = lambda: 2e9
+        a.node.today = lambda: 2e9
         await deny_at(a, "c")
         await world.stop(a)
         await allow_at(b, "c")
@@ -124,7 +124,7 @@ def test_an_earlier_release_is_named_and_is_sent_nothing_that_it_could_misread(c
         await asyncio.sleep(1)
         answer = await deny_at(a, "c")
         await asyncio.sleep(1)
-        return answer["unable"], a.node.keeper.decisions.extensions_for(b.node.id, None, None)
+        return answer["unable"], a.node.decisions.extensions_for(b.node.id, None, None)
 
     assert play(story) == (["b"], {})
     assert caplog.text.count("b follows no denials") == 1
@@ -136,7 +136,7 @@ def test_what_cannot_be_decided_is_refused_with_the_reason():
             await deny_at(a, "a")
         with pytest.raises(ConfigError, match="all sites of a study"):
             await deny_at(a, "c", is_study=True)
-        enter = a.node.keeper.decisions.denying.spreading.enter
+        enter = a.node.decisions.denying.spreading.enter
         enter(Denial(c.node.id, "c", AGE_MAX, "c", is_lifted=True))
         with pytest.raises(ConfigError, match="no denial can follow; restart each node"):
             await deny_at(a, "c")
@@ -157,7 +157,7 @@ def test_a_robust_node_takes_no_denial_from_anybody_and_can_lift_one_from_before
             with pytest.raises(ConfigError, match="in robust mode"):
                 await decide(a, "c")
         b.node.rpc.announced |= Capability.DENIALS.value
-        a.node.keeper.decisions.denying.decide(c.node.id, "c", is_lifted=False)
+        a.node.decisions.denying.decide(c.node.id, "c", is_lifted=False)
         await asyncio.sleep(2)
         assert (denied(a), denied(b)) == (["c"], [])
         assert not (await allow_at(a, "c"))["spreads"]

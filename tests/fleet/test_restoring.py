@@ -164,7 +164,7 @@ def test_the_later_restore_holds_though_its_node_has_missed_earlier_ones():
             await restore_at(a, "mean")
         await asyncio.sleep(12)
         before = steps(a)
-        restore_stopped(c, "latest", a.node.keeper.results.today())
+        restore_stopped(c, "latest", a.node.today())
         await run(world, c, seconds=3)
         assert generations(a, b, c) == [3, 3, 3]
         assert max(steps(a), steps(b)) < before

@@ -160,7 +160,7 @@ def test_an_earlier_release_is_named_and_unknown_classes_are_not_guessed():
 def test_more_retirements_than_a_packet_holds_reach_a_peer():
     async def story(world, a, b, c, d):
         for number in range(30):
-            a.node.keeper.decisions.retiring.spreading.enter(Retirement(f"{number:08}", "x", 1))
+            a.node.decisions.retiring.spreading.enter(Retirement(f"{number:08}", "x", 1))
         await asyncio.sleep(3)
         return len(retired(b))
 
@@ -179,7 +179,7 @@ def test_a_live_or_unknown_member_and_a_study_are_refused_with_the_reason():
         await world.stop(c)
         with pytest.raises(ConfigError, match="all sites of a study"):
             await retire_at(a, "c", is_study=True)
-        a.node.keeper.shared.has_common_end = True
+        a.node.mode.absences = None
         with pytest.raises(ConfigError, match="a run by epochs"):
             await retire_at(a, "c")
         return retired(a)
@@ -198,7 +198,7 @@ def test_a_robust_node_and_a_site_of_a_study_take_no_retirement_from_anybody(key
         with pytest.raises(ConfigError, match=reason):
             await retire_at(a, "c")
         b.node.rpc.announced |= Capability.RETIREMENTS.value
-        a.node.keeper.decisions.retiring.spreading.enter(Retirement("0" * 8, "x", 1))
+        a.node.decisions.retiring.spreading.enter(Retirement("0" * 8, "x", 1))
         await asyncio.sleep(3)
         return retired(b)
 

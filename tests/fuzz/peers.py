@@ -48,6 +48,7 @@ from p2pfl.core.wire.messages import (
 from p2pfl.errors import NetworkError, PeerUnreachable, WireError
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.discovery.announcement import SERVICE, Announcement, incompatibility, parse_record
+from p2pfl.modes import choose_mode
 from p2pfl.node import Node
 from p2pfl.node.recorder import BUG
 from p2pfl.ports import Evaluation, Learner, Response, Traffic, Update
@@ -172,6 +173,7 @@ class _NullJournal:
 def _node(fault_model: str, transport: Any = None, clock: Any = None) -> Node:
     network = Network(np.random.default_rng(0), Conditions())
     return Node(
+        mode=choose_mode,
         node_id=NODE,
         incarnation=1,
         config=NodeConfig.model_validate(

@@ -53,7 +53,7 @@ def test_a_denial_outlasts_two_starts_with(loops, start):
     weights, options = STARTS[start](deny_b(loops))
     for _ in range(2):
         with loops.join("a", weights, **options) as a:
-            assert list(node_of(loops, "a").keeper.denials()) == [loops.host("b").disk.node]
+            assert list(node_of(loops, "a").member_record.denied()) == [loops.host("b").disk.node]
             train([a], weights, 5)
 
 
@@ -61,7 +61,7 @@ def test_a_denial_outlasts_two_starts_with(loops, start):
 def test_a_state_directory_has_its_denials_as_soon_as_its_model_is_set_aside(tmp_path):
     local = {"bind": "127.0.0.1", "mdns": False, "state_dir": tmp_path}
     with join(FIRST, **local) as swarm:
-        swarm._session.thread.keeper.decisions.denying.decide("ab" * 16, "b", is_lifted=False)
+        swarm._session.thread.node.decisions.denying.decide("ab" * 16, "b", is_lifted=False)
     with join(FIRST[:3], resume=False, **local):
         saved = list_models(tmp_path).latest.provenance
     assert [one.name for one in saved.node_state.denials] == ["b"]
@@ -83,7 +83,7 @@ def test_a_lockstep_keeps_a_denial_and_goes_on_from_a_restored_model(loops):
         torch.nn.init.constant_(model.bias, own)
         optimizer = torch.optim.SGD(model.parameters(), 0)
         with loops.join("a", model, optimizer, members=1, steps=5) as a:
-            assert list(node_of(loops, "a").keeper.denials()) == [loops.host("b").disk.node]
+            assert list(node_of(loops, "a").member_record.denied()) == [loops.host("b").disk.node]
             first = model.bias.item()
             for _ in range(5):
                 model(torch.ones(2)).backward()

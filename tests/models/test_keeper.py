@@ -418,7 +418,7 @@ async def test_a_large_swarm_is_not_scanned_in_every_cycle(swarm, tmp_path):
     node = start(swarm, tmp_path, "a1", Quadratic(np.ones(4, np.float32)), train=fast)
     members = [Peer(f"{at:08x}", f"n{at}", 1, is_member=True) for at in range(500)]
     scans = []
-    node.keeper.shared._peers = SimpleNamespace(peers=lambda: scans.append(1) or members)
+    node.roll_call._peers = SimpleNamespace(peers=lambda: scans.append(1) or members)
     await asyncio.sleep(4)
     assert node.trainer.cycles > 60
     assert 8 <= len(scans) <= 24

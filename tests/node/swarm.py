@@ -22,6 +22,7 @@ from p2pfl.core.parameters import Entry, Layout, Vector
 from p2pfl.core.trust import EquivocationProof
 from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.errors import LearnerError
+from p2pfl.modes import choose_mode
 from p2pfl.node import Node
 from p2pfl.node.recorder import BUG
 from p2pfl.ports import (
@@ -233,6 +234,7 @@ class Swarm:
             rng=np.random.default_rng([self.seed, len(self.nodes), incarnation]),
             saved=saved,
             models=models,
+            mode=choose_mode,
             signer=SimSigner(node_id, b"the world's") if signer else None,
             revocations=revocations,
             monitor=monitor,

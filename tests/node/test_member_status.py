@@ -31,8 +31,8 @@ def absent_at(today, gone_s, *, is_given_up=False):
         (host,) = world.hosts
         world.start(host)
         node = host.node
-        node.keeper.results.today = lambda: today
-        record = node.keeper.shared.record
+        node.today = lambda: today
+        record = node.member_record
         for seconds in gone_s:
             member = f"{seconds:08}"
             record.on_told(member, member, node.clock() - seconds, TODAY - seconds, b"")

@@ -63,6 +63,16 @@ def commands(package, name):
     return module(package, homes[name])
 
 
+def node_of(package, *, mode, **arguments):
+    """Build a node from today's arguments; one of the last release chooses its mode itself."""
+    return module(package, "node").Node(**arguments, **({"mode": mode} if package == TODAY else {}))
+
+
+def record_of(node):
+    """Return the record of members of a node of either release."""
+    return node.member_record if hasattr(node, "member_record") else node.keeper.shared.record
+
+
 class _Importer:
     @classmethod
     def find_spec(cls, name, path=None, target=None):

@@ -9,7 +9,7 @@ from p2pfl.core.results.origin import Relation
 from p2pfl.fleet import origins
 from p2pfl.models.replacements import Replacements
 from p2pfl.node import start
-from p2pfl.node.members import namesakes
+from p2pfl.node.members import record
 from p2pfl.node.members.spreading import Spreading
 from p2pfl.products.tables.spec.agreement import Offer
 from tests.sim import fleet_fuzz, last_release
@@ -94,7 +94,7 @@ PLANTED = {
     "for not retired": (26, Spreading, "extensions_for", lambda *_: {}),
     "has not kept what it lost": (42, Replacements, "add", lambda *_: None),
     "what a restore has discarded": (100, origins.Origin, "restored", lambda self, *_, **__: self),
-    "does not keep the class": (44, namesakes, "replaced_members", replacing_by_name),
+    "does not keep the class": (44, record, "replaced_members", replacing_by_name),
 }
 
 

@@ -63,7 +63,7 @@ class KnownMember:
 
 @dataclass(frozen=True, slots=True)
 class Retirement:
-    """An operator has said that a member has gone for good; see `fleet/retiring.py`."""
+    """An operator has said that a member has gone for good; see `node/members/retiring.py`."""
 
     node: NodeId
     name: Name
@@ -73,7 +73,7 @@ class Retirement:
 
 @dataclass(frozen=True, slots=True)
 class Denial:
-    """An operator has shut a member out, at the node named `by`; see `fleet/denying.py`."""
+    """An operator has shut a member out, at the node named `by`; see `node/members/denying.py`."""
 
     node: NodeId
     name: Name
@@ -89,7 +89,7 @@ class NodeState:
     Attributes:
         data_mark: tells at a restart whether the node's training data have changed; never sent.
         training_time: what `TrainingTime.saved` has returned.
-        members: the record of `absence/members.py`.
+        members: the record of `node/members/record.py`.
         teacher, kept_classes: the id of a kept model, and the classes that it teaches.
         retirements, denials: those that the record had.
         excluded: the ids for which it did not wait.

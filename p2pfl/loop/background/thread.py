@@ -122,7 +122,7 @@ class NodeThread:
                 self.node.progress.record_own(found)
             if kept is None or kept.provenance.has_mean:
                 self.keeper.on_evaluation(name, found, age, lambda: cast(Vector, weights))
-            else:
+            elif self.keeper.shared is not None:
                 self.keeper.shared.on_evaluation(kept, found)
 
         self.call(record)

@@ -168,7 +168,8 @@ class GossipLoop(Loop):
         return self.choice if self._keeper.has(self.choice) else LATEST
 
     async def _frozen_model(self, name: str | None) -> Checkpoint | None:
-        await self._keeper.shared.copy_if_shared()
+        if (shared := self._keeper.shared) is not None:
+            await shared.copy_if_shared()
         return await self._keeper.frozen_model(name or self._name_of_result())
 
     def _show(self, kept: Checkpoint) -> Any:
@@ -251,7 +252,8 @@ class GossipLoop(Loop):
     def _tell_of_outdated(self) -> None:
         shared = self._keeper.shared
         if (
-            shared.model is None
+            shared is not None
+            and shared.model is None
             and (given_up := shared.outdated)
             and given_up.age != self._told_of_age
         ):

@@ -9,7 +9,7 @@ from dataclasses import replace
 from fractions import Fraction
 from math import inf
 from numbers import Integral, Real
-from typing import Any
+from typing import Any, cast
 
 from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
 from p2pfl.errors import ConfigError, RunError
@@ -44,7 +44,7 @@ def begin_run(
 
     async def begin() -> PlannedRun:
         learner.plan, learner.samples = plan, rows
-        return node.begin_planned_run(stop, threading.Lock(), thread.post)
+        return cast("PlannedRun", node.begin_planned_run(stop, threading.Lock(), thread.post))
 
     if (run := thread.call(begin)) is None:
         raise RunError(f"swarm.{unit}: the node has stopped; call p2pfl.join again")

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.node.components import Components
+from p2pfl.node.members.owner import Owner
 
 _SPREAD_S, _POLL_S = 10.0, 0.1
 
@@ -17,7 +17,7 @@ Reach: TypeAlias = dict[str, list[str]]
 cannot be asked from here."""
 
 
-def reach(node: Components, has_it: Callable[[str], bool], needed: Capability | None) -> Reach:
+def reach(node: Owner, has_it: Callable[[str], bool], needed: Capability | None) -> Reach:
     """Sort the members by what is known here; `needed` is None if every release can follow."""
     peers = node.peers
     found: Reach = {"told": [], "pending": [], "unable": [], "indirect": []}

@@ -1,4 +1,4 @@
-"""The one record of who trains in a swarm that gossips, and who is away. It does no I/O.
+"""A node's one record of who trains in its swarm, and who is away. It does no I/O.
 
     training   it is here, and its count of steps grows at its usual pace
     away       the failure detector misses it, it says that it is paused, it is far below its own
@@ -6,13 +6,13 @@
                while this node trained for `STALLED_S`; in a shorter break, or while it only lags,
                it is neither training nor away
     given up   it has been away for `GIVEN_UP_S`, or a newcomer has replaced it (`namesakes.py`)
-    excluded   it is denied, revoked or retired (`fleet/decisions.py`); like given up meanwhile
+    excluded   it is denied, revoked or retired (`decisions.py`); like given up meanwhile
 
 One that is away stays so until it trains. Silence alone says nothing, in a large swarm or on a
-slow line. The record is saved with each checkpoint, and peers tell each other who is away.
+slow line. In gossip each checkpoint has the record, and peers tell each other who is away.
 
-Serving (`contributors.py`), teaching and the status (`absences.py`) only read it. Sealing asks it
-who is excluded; who must sign is a matter of the sites' statements (`results/rules/attendance.py`).
+Gossip reads it to choose what to serve and to teach (`absence/`). Sealing asks it who is excluded;
+who must sign is a matter of the sites' statements (`results/rules/attendance.py`).
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from p2pfl.core.exchange.step_counts import StepCounts
 from p2pfl.core.membership.peer_table import Peer, PeerTable
 from p2pfl.core.results.node_state import Denial, KnownMember, Retirement
 from p2pfl.core.results.provenance import DAY_S, Provenance
+from p2pfl.node.members.namesakes import replaced_members
 
 GIVEN_UP_S = 7 * DAY_S
 """So long are a member's classes kept. Serving waits a day, which would not outlast a weekend."""
@@ -74,7 +75,7 @@ class Member:
         joined_at: when it was first seen to train; None if it has not trained in this run.
         trained_at, date: when it last did, in monotonic and in Unix seconds.
         expected_until: it is not away before this time.
-        stated: its latest extension `classes`; see `absences.py`. This node's own is here too.
+        stated: its latest extension `classes`; see `absence/absences.py`. This node has one too.
         paused_in: the incarnation that has said that it is paused.
         told_beside: those who were here when a peer told of its absence, so none has replaced it.
         can_seal: its latest packet has said so.
@@ -108,7 +109,7 @@ class MemberRecord:
         lagging: those whose latest steps are too few to count.
         present, away: the peers that have trained in this run, and are not given up.
         excluded: the members for which `is_excluded` holds.
-        retirements, denials: the latest of each member, by id; see `fleet/decision_table.py`.
+        retirements, denials: the latest of each member, by id; see `decision_table.py`.
         changes: the latest joins and departures, oldest first.
         has_grown: a member has just joined.
         crowded_out: those for which a full table of peers has just had no room; they may be alive.
@@ -270,8 +271,6 @@ class MemberRecord:
             self._give_up_replaced()
 
     def _give_up_replaced(self) -> None:
-        from p2pfl.node.members.namesakes import replaced_members  # only an absence needs it
-
         known = self.known
         absent = {node: known[node].name for node in self.away - self.here}
         # after a restart, those who were here have a moment to be found

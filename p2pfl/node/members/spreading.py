@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Generic
+from typing import Generic
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.results.seal import pack
@@ -17,10 +17,8 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
 from p2pfl.node.members.decision_table import Decision, is_in_force, merge
+from p2pfl.node.members.owner import Owner
 from p2pfl.node.members.reach import Reach, reach
-
-if TYPE_CHECKING:
-    from p2pfl.node.components import Components
 
 TOLD_MAX = 8
 """So many entries fit into any header."""
@@ -38,7 +36,7 @@ class Spreading(Generic[Decision]):
 
     def __init__(
         self,
-        node: Components,
+        node: Owner,
         table: dict[str, Decision],
         *,
         extension: str,

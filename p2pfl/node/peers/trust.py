@@ -3,7 +3,7 @@
     suspension  temporary, after too many faults (`core/trust.py`)
     ban         permanent, after a peer signed two different models for one exchange
     revocation  signed with the swarm's admission key, or an entry of the local deny list
-    denial      by an operator for the whole swarm, until one lifts it (`fleet/denying.py`)
+    denial      by an operator for the whole swarm, until one lifts it (`node/members/denying.py`)
 
 Nothing here awaits. Except for a denial, a peer's claim about another counts only if it is signed.
 """

@@ -69,12 +69,12 @@ class Trainer:
         after_cycle: starts exchanges; it gets the peers that are mixing with the node already.
         queued_s: returns how long the calling thread has waited for a processor so far.
         cpu_clock: returns how long it has computed.
-        before_update: called before each update is added.
+        before_update: awaited before each update is added.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         steps_allowed: returns the most steps for the next cycle; with 0 the node only mixes.
         before_pause: awaited before training pauses, to write a checkpoint.
         progress: where cycles and evaluations are recorded.
-        keeper: is shown the model before each update, and every evaluation.
+        keeper: is shown every evaluation.
         spending: schedules the steps of a private node.
     """
 
@@ -96,7 +96,7 @@ class Trainer:
     queued_s: Clock
     cpu_clock: Clock
     lateness: Lateness
-    before_update: Callable[[], None] = lambda: None
+    before_update: Callable[[], Awaitable[None]] | None = None
     is_halted: Callable[[], bool]
     steps_allowed: Callable[[], int] = lambda: sys.maxsize
     before_pause: Callable[[], Awaitable[None]]
@@ -263,9 +263,8 @@ class Trainer:
         delta = rule.scale(update.movement or update.delta, swarm)
         if (watch := self._statistics) is not None:
             watch.record(state.x[watch.span], delta[watch.span], update.steps)
-        self.before_update()
-        if self.keeper is not None:
-            await self.keeper.before_update()
+        if self.before_update is not None:
+            await self.before_update()
         learning_rate = rule.factors.rate * update.learning_rate
         adding = state.apply(delta, update.steps, learning_rate, lineage, rule.factors.share)
         with self.pace.work:  # the learner or a caller may be waiting, so others get few turns

@@ -2,11 +2,11 @@
 
 In a run with an end, the sites are fixed when `members` of them are first here together. Each then
 states them, until a seal records them. A later comer is added by the first seal that it signs with
-all the others, and a node with a new id may replace an absent site (`absence/namesakes.py`). Where
-a study lists the names, the sites have met only when each name is here exactly once.
+all the others, and a node with a new id may replace an absent site (`node/members/namesakes.py`).
+Where a study lists the names, the sites have met only when each name is here exactly once.
 
 A run without an end consists of the sites of its newest seal, and drops one after a day, or as soon
-as it is excluded (`absence/members.py`).
+as it is excluded (`node/members/record.py`).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Mapping
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
 from p2pfl.core.results.seal import SITES_MAX, Seal
+from p2pfl.node.members.namesakes import replaced_members
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.roster import Roster, roll_call
 from p2pfl.support.wall_clock import elapsed_s
@@ -196,8 +197,6 @@ class RunAttendance:
         absent = {node: name for node, name in sites.items() if node not in here}
         if not absent:
             return here
-        from p2pfl.node.members.namesakes import replaced_members
-
         replaced = replaced_members(
             absent, here, were_together=lambda *_: False, levels_of=self._levels_of
         )

@@ -9,6 +9,7 @@ from p2pfl.absence.contributors import is_quorum
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Site, Unsigned, Why
 from p2pfl.core.wire.capabilities import Capability
+from p2pfl.node.members.namesakes import replaced_members
 from p2pfl.results.rules.statement import Statement
 
 
@@ -95,8 +96,6 @@ def roll_call(
     absent = {node: name for node, name in expected.items() if node not in present}
     if not absent:
         return Roster(tuple(sites), paused, unable, {})
-    from p2pfl.node.members.namesakes import replaced_members
-
     replaced = replaced_members(
         absent,
         present,

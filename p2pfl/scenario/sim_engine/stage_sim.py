@@ -27,6 +27,7 @@ from p2pfl.core.parameters.parts import Part
 from p2pfl.core.results.provenance import choose
 from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
+from p2pfl.models.keeper import Keeper
 from p2pfl.node import Node
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.capacity import check_capacity
@@ -367,9 +368,10 @@ class SimulatedStage(HostStage):
 
 def _chooses_by_score(node: Node) -> bool:
     """Whether a node would hand out another model if it had no test data."""
-    if node.keeper is None or (shared := node.keeper.shared.described()) is None:
+    keeper = node.keeper
+    if not isinstance(keeper, Keeper) or (shared := keeper.shared_model) is None:
         return False
-    blind = choose(node.keeper.latest(), replace(shared, score=None), None, None)
+    blind = choose(keeper.latest(), replace(shared.provenance, score=None), None, None)
     return blind.name != node.result(sealed=False).name
 
 

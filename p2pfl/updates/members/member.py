@@ -15,10 +15,10 @@ from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.node.components import Components
 from p2pfl.node.gossip_bridge import GossipBridge
-from p2pfl.node.work import Spawn
+from p2pfl.node.work import Lock, Spawn
 from p2pfl.updates.replication.handoff import Draft, Handoff, OwnStatistics, ToNode
 from p2pfl.updates.replication.holder import Holder
-from p2pfl.updates.replication.inbox import Inbox, Lock
+from p2pfl.updates.replication.inbox import Inbox
 from p2pfl.updates.replication.links import RETRY_S
 from p2pfl.updates.rules.model.notes import Note
 from p2pfl.updates.rules.model.products import matrices_of

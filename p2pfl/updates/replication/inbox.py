@@ -4,27 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Protocol
 
 import numpy as np
 
 from p2pfl.core.parameters import Vector
+from p2pfl.node.work import Lock
 from p2pfl.updates.rules.local.pieces import Pieces
 from p2pfl.updates.rules.model.update import Change
 
 _LEAST_BYTES = 16 << 20
-
-
-class Lock(Protocol):
-    """What is used of a `threading.Lock`."""
-
-    def acquire(self, blocking: bool = True) -> bool:
-        """Take it; False if it is taken and the caller would not wait."""
-        ...
-
-    def release(self) -> None:
-        """Give it back."""
-        ...
 
 
 class NoLock:

@@ -102,7 +102,7 @@ def test_a_site_that_has_missed_the_denial_does_not_put_the_statistics_back(tmp_
         await until(lambda: is_sound(sites.spec(north)))
         sites.start(west)
         await check_rest(sites, north, west)
-        assert list(west.node.keeper.denials()) == [bad.disk.node]
+        assert list(west.node.member_record.denied()) == [bad.disk.node]
         await allow(north.node, "bad", is_study=False)
         await until(lambda: sites.have_mixed() and not is_sound(sites.spec(north)))
 

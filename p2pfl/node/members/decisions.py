@@ -1,22 +1,14 @@
-"""Carries operators' decisions about members on a node's packets: retirements and denials.
-
-Most swarms have neither, so each kind is loaded with its first decision.
-"""
+"""Carries operators' decisions about members on a node's packets: retirements and denials."""
 
 from __future__ import annotations
 
-from functools import cached_property
-from typing import TYPE_CHECKING
-
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet
+from p2pfl.node.members.denying import Denying
+from p2pfl.node.members.owner import Owner
 from p2pfl.node.members.record import DENIED_EXTENSION, RETIRED_EXTENSION
-
-if TYPE_CHECKING:
-    from p2pfl.absence.shared_model import SharedModel
-    from p2pfl.fleet.denying import Denying
-    from p2pfl.fleet.retiring import Retiring
-    from p2pfl.node.components import Components
+from p2pfl.node.members.retiring import Retiring
+from p2pfl.node.members.roll_call import RollCall
 
 
 class Decisions:
@@ -26,37 +18,16 @@ class Decisions:
         heeds_peers: False where no node takes another's word about a member.
     """
 
-    def __init__(self, node: Components, shared: SharedModel) -> None:
+    def __init__(self, node: Owner, roll_call: RollCall) -> None:
         self.heeds_peers = node.config.shares_decisions
-        self._node = node
-        self._shared = shared
-        self._record = shared.record
-        if self._record.denials:
-            self.denying.enforce_saved()
+        self.retiring, self.denying = Retiring(node, roll_call), Denying(node, roll_call)
+        self._record = roll_call.record
+        self.denying.enforce_saved()
 
     @property
     def capabilities(self) -> int:
         """Those that a node in gossip announces for this."""
         return (Capability.RETIREMENTS | Capability.DENIALS).value if self.heeds_peers else 0
-
-    @cached_property
-    def retiring(self) -> Retiring:
-        """What retires members."""
-        from p2pfl.fleet.retiring import Retiring
-
-        return Retiring(self._node, self._shared)
-
-    @cached_property
-    def denying(self) -> Denying:
-        """What shuts members out."""
-        from p2pfl.fleet.denying import Denying
-
-        return Denying(self._node, self._shared)
-
-    async def save_news(self) -> None:
-        """Write checkpoints if the denials have changed since the last call."""
-        if self._record.denials:
-            await self.denying.save_news()
 
     def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Tell a member the decisions that it may lack."""

@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from p2pfl.node import features
-
 GOSSIP = """
 import asyncio, sys
 
@@ -34,8 +32,3 @@ def test_nodes_gossip_with_results_lockstep_and_sums_hidden():
     root = Path(__file__).parents[2]
     distance = subprocess.check_output([sys.executable, "-c", GOSSIP], cwd=root, text=True)
     assert float(distance) < 1e-3
-
-
-@pytest.mark.parametrize("name", features.__all__)
-def test_a_feature_is_loaded_by_its_name(name):
-    assert getattr(features, name).__name__ == name

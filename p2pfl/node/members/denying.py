@@ -12,7 +12,7 @@ two members that deny each other are both out, if both denials reach a third.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.results.node_state import Denial
@@ -22,15 +22,13 @@ from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError
 from p2pfl.node.members.decision_table import KEPT_MAX, is_in_force, next_version
+from p2pfl.node.members.owner import Owner
 from p2pfl.node.members.record import DENIED_EXTENSION
+from p2pfl.node.members.roll_call import RollCall
 from p2pfl.node.members.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line, printable
 from p2pfl.support.units import list_text
-
-if TYPE_CHECKING:
-    from p2pfl.absence.shared_model import SharedModel
-    from p2pfl.node.components import Components
 
 log = logging.getLogger(__name__)
 
@@ -52,10 +50,10 @@ def _decode(data: bytes) -> tuple[bytes, tuple[Denial, ...]]:
 class Denying:
     """Enforces the denials in a node's record, and keeps them equal to those of its peers."""
 
-    def __init__(self, node: Components, shared: SharedModel) -> None:
+    def __init__(self, node: Owner, roll_call: RollCall) -> None:
         self._node = node
-        self._shared = shared
-        self._record = shared.record
+        self._roll_call = roll_call
+        self._record = roll_call.record
         self._warned_of: dict[str, None] = {}
         self._has_news = False
         self.spreading = Spreading(
@@ -122,7 +120,7 @@ class Denying:
                 f"{KEPT_MAX} members are denied, which is the limit; allow one that is gone for "
                 "good, or give each node a --deny-list"
             )
-        version = next_version(denials, member, self._shared.today())
+        version = next_version(denials, member, self._node.today())
         own_name = printable(self._node.config.name)[:64]
         self.spreading.enter(Denial(member, name, version, own_name, is_lifted))
         if is_in_force(denials.get(member)) == is_lifted:
@@ -130,7 +128,7 @@ class Denying:
                 f"a member has allowed {one_line(name)} with the highest version, so no denial "
                 f"can follow; restart each node with --deny {member}"
             )
-        self._shared.observe()
+        self._roll_call.observe()
 
 
 def _named(denial: Denial) -> str:

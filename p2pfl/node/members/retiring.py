@@ -1,6 +1,6 @@
 """Retires a member that has gone for good, and spreads that to all others (`spreading.py`).
 
-The record (`absence/members.py`) holds a `Retirement` for each member that was ever retired.
+The record (`record.py`) holds a `Retirement` for each member that was ever retired.
 Whoever hears from a retired member marks that version as returned, which wins over it. So a node
 that slept through the return cannot retire it again. A return that no such node has heard does not
 count.
@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from p2pfl.core.results.node_state import Retirement
 from p2pfl.core.results.seal import pack, unpacker
@@ -19,15 +19,13 @@ from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError
 from p2pfl.node.members.decision_table import is_in_force, next_version
+from p2pfl.node.members.owner import Owner
 from p2pfl.node.members.reach import wait_for_peers
 from p2pfl.node.members.record import RETIRED_EXTENSION
+from p2pfl.node.members.roll_call import RollCall
 from p2pfl.node.members.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line
-
-if TYPE_CHECKING:
-    from p2pfl.absence.shared_model import SharedModel
-    from p2pfl.node.components import Components
 
 log = logging.getLogger(__name__)
 
@@ -49,10 +47,10 @@ def _decode(data: bytes) -> tuple[bytes, tuple[Retirement, ...]]:
 class Retiring:
     """Keeps the retirements in a node's record equal to those of its peers."""
 
-    def __init__(self, node: Components, shared: SharedModel) -> None:
+    def __init__(self, node: Owner, roll_call: RollCall) -> None:
         self._node = node
-        self._shared = shared
-        self._retirements = shared.record.retirements
+        self._roll_call = roll_call
+        self._retirements = roll_call.record.retirements
         self.spreading = Spreading(
             node,
             self._retirements,
@@ -91,14 +89,14 @@ class Retiring:
         )
         if member in self._node.peers.unsuspected():
             raise is_live
-        version = next_version(self._retirements, member, self._shared.today())
+        version = next_version(self._retirements, member, self._node.today())
         self.spreading.enter(Retirement(member, name, version))
         if not is_in_force(self._retirements.get(member)):
             raise ConfigError(
                 f"a member has told of retirements with the highest version, so {one_line(name)} "
                 f"cannot be retired; restart each node with --deny {member[:8]}"
             )
-        self._shared.observe()
+        self._roll_call.observe()
         await wait_for_peers(self.spreading.reach)
         if not is_in_force(self._retirements.get(member)):  # a peer still hears from it
             raise is_live
