@@ -163,9 +163,10 @@ class Lan:
         for namespace, device in ((self._host(host), "eth0"), (self._switch, f"port{host}")):
             _run(["tc", "-n", namespace, "qdisc", "replace", "dev", device, "root", *bucket])
 
-    def lose(self, host: int, percent: int) -> None:
-        """Drop so many of the packets that arrive at the host; needs `nft`."""
-        rule = f"type filter hook input priority 0; iif eth0 numgen random mod 100 < {percent} drop"
+    def lose(self, host: int, percent: int, *, over_bytes: int = 0) -> None:
+        """Drop so many of the longer packets that arrive at the host; needs `nft`."""
+        chosen = f"meta length > {over_bytes} numgen random mod 100 < {percent}"
+        rule = f"type filter hook input priority 0; iif eth0 {chosen} drop"
         self.run(host, ["nft", f"table inet lossy {{ chain input {{ {rule}; }}; }}"])
 
     # --- making it -------------------------------------------------------------------------------

@@ -2,14 +2,17 @@
 
 import asyncio
 import re
+import shutil
 
 import pytest
 
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.lan.credentials.keys import SwarmKey
+from p2pfl.storage.state_files import FINISH_REQUEST, ask_node
 from tests.integration.internet import Internet, needs_nat
-from tests.integration.nodes import p2pfl
+from tests.integration.netns import Lan, needs_netns
+from tests.integration.nodes import mixed, p2pfl, until_all
 from tests.products.tables.made_up import patients, write
 
 pytestmark = pytest.mark.slow
@@ -79,3 +82,35 @@ async def test_finish_ends_a_swarm_of_a_task_that_has_no_end(nodes):
     finished = await p2pfl("finish", str(boris.state_dir))
     assert [await anna.ended(), await boris.ended()] == [0, 0]
     assert model_id(anna) == model_id(boris) == finished.out.split()[-1]
+
+
+@needs_netns
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft: install nftables")
+async def test_a_run_ends_over_a_link_that_loses_one_full_packet_in_five(nodes, tmp_path):
+    """Short packets are spared, or by chance a site could count as away, and the end be partial."""
+    (task := tmp_path / "wide.py").write_text(
+        "from p2pfl.learning.datasets import digits\n"
+        "from p2pfl.learning.numpy_learner import MLP\n"
+        "model, learning_rate = lambda: MLP(64, 3400, 10), 0.02\n"
+        "train_data, test_data = lambda: digits().train, lambda: digits().test\n"
+    )
+    with Lan(hosts=2) as lan:
+        sites = []
+        for host in range(2):
+            # or the kernel hands over, and loses, dozens of packets as one
+            lan.run(host, ["ip", "link", "set", "eth0", "gso_max_segs", "1"])
+            own = "--shard", f"{host + 1}/2", "--members", "2", "--step-s", "0.02"
+            sites.append(nodes.start(f"h{host}", *own, task=str(task), lan=lan, host=host))
+        await until_all(sites, lambda now: mixed(now) > 3)
+        for host in range(2):
+            lan.lose(host, 20, over_bytes=1400)
+        assert await asyncio.to_thread(ask_node, sites[0].state_dir / FINISH_REQUEST)
+        assert [await site.ended(END_S) for site in sites] == [0, 0]
+        counted = [lan.run(host, ["cat", "/proc/net/snmp"]) for host in range(2)]
+    assert model_id(sites[0]) == model_id(sites[1])
+    assert sum(map(resent_packets, counted)) > 50
+
+
+def resent_packets(snmp):
+    names, values = (line.split() for line in snmp.splitlines() if line.startswith("Tcp:"))
+    return int(values[names.index("RetransSegs")])
