@@ -88,7 +88,8 @@ class Alone:
             if not (np.isfinite(together).all() and np.isfinite(alone).all()):
                 return None
             classes = self._shared.spec.classes
-            return compare(examples.truth, together, alone, classes, is_interim=is_interim)
+            people = examples.tested
+            return compare(examples.truth, together, alone, classes, people, is_interim=is_interim)
 
 
 def _own_spec(shared: TableLearner) -> Spec:

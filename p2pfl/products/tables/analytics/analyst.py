@@ -116,7 +116,7 @@ class Analyst:
         alone = self._compared[1]
         if alone is None or alone.shape != predicted.shape:
             return None
-        scores = compare(examples.truth, predicted, alone, learner.spec.classes)
+        scores = compare(examples.truth, predicted, alone, learner.spec.classes, examples.tested)
         if scores.alone is None or scores.margin is None:
             return None
         return Gain(together=scores.swarm.main, alone=scores.alone.main, margin=scores.margin)

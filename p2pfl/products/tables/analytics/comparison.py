@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import partial
 from statistics import fmean
 from typing import Any, TypeAlias
 
@@ -15,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.products.tables.analytics.findings import Metrics, Scores
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.model.scores import auc, rankable
 from p2pfl.report.estimates import Verdict, verdict_of
 from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
@@ -35,6 +37,7 @@ def compare(
     swarm: Predictions,
     alone: Predictions,
     classes: Sequence[str],
+    people: People = EACH_ROW,
     *,
     is_interim: bool = False,
 ) -> Scores:
@@ -49,19 +52,20 @@ def compare(
         task="classification" if classes else "regression",
         rows=len(truth),
         positive=classes[1] if len(classes) == 2 else "",
-        swarm=measure(truth, swarm),
-        alone=measure(truth, alone),
+        swarm=measure(truth, swarm, people),
+        alone=measure(truth, alone, people),
     )
     assert scores.alone is not None
     if scores.swarm.main is None or scores.alone.main is None:
         return scores
-    influence = auc_influence if classes else _r2_influence
+    influence = partial(auc_influence, people=people) if classes else _r2_influence
     differences = influence(truth, swarm) - influence(truth, alone)
     gain = _rounded(scores.swarm.main - scores.alone.main)
     margin = (_INTERIM_Z if is_interim else _Z) * math.hypot(*differences)
     if classes:
         # two perfect scores show no variance, yet one more row could cost either of them this much
-        margin = max(margin, fmean(0.5 / _minority(truth == one) for one in rankable(truth)))
+        ranked = rankable(truth, people)
+        margin = max(margin, fmean(0.5 / _minority(truth == one) for one in ranked))
     return scores.model_copy(update={"gain": gain, "margin": _rounded(margin)})
 
 
@@ -116,9 +120,9 @@ def main_name(scores: Scores) -> str:
     return "AUC" if scores.task == "classification" else "R²"
 
 
-def _class_metrics(truth: NDArray[Any], probabilities: Predictions) -> Metrics:
-    """Each figure needs `CELL_ROWS` rows in its denominator."""
-    if len(truth) < CELL_ROWS:
+def _class_metrics(truth: NDArray[Any], probabilities: Predictions, people: People) -> Metrics:
+    """Each figure needs `CELL_ROWS` people in its denominator."""
+    if not people.are_enough(np.arange(len(truth))):
         return Metrics()
     predicted = probabilities.argmax(axis=1)
     classes = probabilities.shape[1]
@@ -128,20 +132,20 @@ def _class_metrics(truth: NDArray[Any], probabilities: Predictions) -> Metrics:
         is_true = truth == one
         is_predicted = predicted == one
         # a frequent class that is hardly ever predicted must not drop out of a mean
-        if is_predicted.sum() >= CELL_ROWS or (classes > 2 and is_true.sum() >= CELL_ROWS):
+        if people.are_enough(is_predicted) or (classes > 2 and people.are_enough(is_true)):
             precisions.append((is_true & is_predicted).sum() / max(is_predicted.sum(), 1))
-        if is_true.sum() >= CELL_ROWS:
+        if people.are_enough(is_true):
             recalls.append(is_predicted[is_true].mean())
     return Metrics(
-        auc=_mean([auc(truth == one, probabilities[:, one]) for one in rankable(truth)]),
+        auc=_mean([auc(truth == one, probabilities[:, one]) for one in rankable(truth, people)]),
         precision=_mean(precisions),
         recall=_mean(recalls),
         accuracy=_rounded(np.mean(predicted == truth)),
     )
 
 
-def _quantity_metrics(truth: NDArray[Any], predicted: Predictions) -> Metrics:
-    if len(truth) < CELL_ROWS:
+def _quantity_metrics(truth: NDArray[Any], predicted: Predictions, people: People) -> Metrics:
+    if not people.are_enough(np.arange(len(truth))):
         return Metrics()
     error = float(np.mean(np.square(predicted - truth)))
     r2 = _rounded(1 - error / truth.var()) if np.ptp(truth) and truth.var() else None
@@ -152,10 +156,12 @@ def _minority(is_positive: NDArray[np.bool_]) -> int:
     return int(min(is_positive.sum(), (~is_positive).sum()))
 
 
-def auc_influence(truth: NDArray[Any], probabilities: Predictions) -> NDArray[np.float64]:
+def auc_influence(
+    truth: NDArray[Any], probabilities: Predictions, people: People = EACH_ROW
+) -> NDArray[np.float64]:
     """(n,) how far each row moves the mean AUC."""
     influence = np.zeros(len(truth))
-    classes = rankable(truth)
+    classes = rankable(truth, people)
     for one in classes:
         is_positive = truth == one
         for side, sign in ((is_positive, 1), (~is_positive, -1)):

@@ -20,6 +20,7 @@ import numpy as np
 from p2pfl.errors import WireError
 from p2pfl.products.tables.analytics.findings import DRIFTS_MAX, Drift
 from p2pfl.products.tables.columns.limits import ROWS_MAX
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.columns.table import Column, Table
 from p2pfl.products.tables.kinds.protocol import ColumnSummary
 from p2pfl.products.tables.model.holdout import Hashes
@@ -32,7 +33,7 @@ log = logging.getLogger(__name__)
 
 BASELINE = "drift-baseline.msgpack"
 TESTED_ROWS = 30
-"""New rows are tested once they are so many."""
+"""New rows are tested once they are so many, and of `CELL_ROWS` people."""
 ABSORBED_ROWS = 200
 """New rows become part of the baseline once they are so many."""
 SHOWN_S = 7 * 86_400.0
@@ -85,7 +86,7 @@ class DriftWatch:
             self._save(_Baseline(reading=reading, summary=summary), hashes)
             return
         new = np.flatnonzero(np.isin(hashes, self._hashes, invert=True))
-        if len(new) < TESTED_ROWS:
+        if len(new) < TESTED_ROWS or not table.people.are_enough(new):
             return
         drifts = find_drifts(baseline.summary, table.take(new))
         baseline = baseline.model_copy(update={"drifts": drifts, "tested_at": now})
@@ -123,11 +124,11 @@ def find_drifts(before: Summary, new: Table) -> tuple[Drift, ...]:
         (old, new.features[key]) for key, old in before.features.items() if key in new.features
     ]
     chance = _FALSE_ALARMS / len(pairs)
-    found = (next(_drifts(old, column, chance), None) for old, column in pairs)
+    found = (next(_drifts(old, column, chance, new.people), None) for old, column in pairs)
     return tuple(drift for drift in found if drift is not None)[:DRIFTS_MAX]
 
 
-def _drifts(old: ColumnSummary, new: Column, chance: float) -> Iterator[Drift]:
+def _drifts(old: ColumnSummary, new: Column, chance: float, people: People) -> Iterator[Drift]:
     is_missing = new.is_missing
     rows = len(is_missing)
     known = rows - int(is_missing.sum())
@@ -137,8 +138,8 @@ def _drifts(old: ColumnSummary, new: Column, chance: float) -> Iterator[Drift]:
         after = 1 - known / rows
         if abs(after - before) > _limit(old_rows, rows, chance):
             yield Drift(column=new.name, rows=rows, figure="missing", before=before, after=after)
-    if old.kind == new.kind and min(old.rows, known) >= CELL_ROWS:
-        for change in old.changes(new, _limit(old.rows, known, chance)):
+    if old.kind == new.kind and min(old.rows, people.count(~is_missing)) >= CELL_ROWS:
+        for change in old.changes(new, _limit(old.rows, known, chance), people):
             yield Drift(column=new.name, rows=rows, **change._asdict())
 
 

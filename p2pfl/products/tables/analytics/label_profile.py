@@ -20,6 +20,7 @@ from p2pfl.products.tables.analytics.findings import (
     Correlations,
     Profile,
 )
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.columns.table import Categories, Scalars, Table, level_key
 from p2pfl.products.tables.model.site import Examples
 from p2pfl.support.records import CELL_ROWS
@@ -85,10 +86,12 @@ def label_profile(examples: Examples, classes: Sequence[str]) -> Profile:
         frequent = np.argsort(-np.bincount(targets), kind="stable")[:PROFILE_CLASSES_MAX]
         outcomes = {level_key(classes[at])[:_NAME_MAX]: 1.0 * (targets == at) for at in frequent}
     found: Profile = {name: {} for name in outcomes}
+    people = examples.table.people.take(rows)
     for term, values in _terms(examples.table, rows):
         is_known = ~np.isnan(values)
+        known = people.take(is_known)
         for name, outcome in outcomes.items():
-            if correlation := _correlation(values[is_known], outcome[is_known]):
+            if correlation := _correlation(values[is_known], outcome[is_known], known):
                 found[name][term[:_NAME_MAX]] = correlation
     return {name: _strongest(terms) for name, terms in found.items() if terms}
 
@@ -124,7 +127,7 @@ def _have_changed_places(first: str, second: str, ours: SiteLabel, theirs: SiteL
 def _terms(table: Table, rows: NDArray[np.intp]) -> Iterator[tuple[str, NDArray[np.float64]]]:
     """Each column as numbers; a category as one indicator for each frequent level."""
     for key, whole in table.features.items():
-        if not isinstance(whole, Scalars):
+        if not isinstance(whole, Scalars) or (isinstance(whole, Categories) and whole.is_personal):
             continue
         column = whole.take(rows)
         if not isinstance(column, Categories):
@@ -134,13 +137,13 @@ def _terms(table: Table, rows: NDArray[np.intp]) -> Iterator[tuple[str, NDArray[
             yield f"{key}={level_key(column.levels[at])}", 1.0 * (column.codes == at)
 
 
-def _correlation(x: NDArray[np.float64], y: NDArray[np.float64]) -> float:
-    """Pearson's, to two digits; 0 unless `CELL_ROWS` rows lie on each side of both means."""
+def _correlation(x: NDArray[np.float64], y: NDArray[np.float64], people: People) -> float:
+    """Pearson's, to two digits; 0 unless `CELL_ROWS` people lie on each side of both means."""
     if len(x) < 2 * CELL_ROWS:
         return 0.0
     x = x - x.mean()
     y = y - y.mean()
-    if min((x > 0).sum(), (x < 0).sum(), (y > 0).sum(), (y < 0).sum()) < CELL_ROWS:
+    if not all(map(people.are_enough, (x > 0, x < 0, y > 0, y < 0))):
         return 0.0
     x /= np.abs(x).max()
     y /= np.abs(y).max()

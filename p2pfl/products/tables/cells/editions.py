@@ -33,11 +33,13 @@ class Rule(Enum):
     """A column that repeats a part of the images' paths is left out. Before, it was a feature."""
     PATIENTS_IN_PATHS = auto()
     """The paths in a table name patients, as those in a folder do."""
+    PERSONAL_COLUMNS = auto()
+    """A column such as `address` or `id` is left out. Before, it was a feature if it repeated."""
 
 
-OF_0_3, OF_0_4, OF_0_5, OF_0_6 = 1, 2, 3, 4
+OF_0_3, OF_0_4, OF_0_5, OF_0_6, OF_0_18 = 1, 2, 3, 4, 5
 """The edition of each release, as state directories store it."""
-EDITION = OF_0_6
+EDITION = OF_0_18
 
 _SINCE = {
     Rule.TYPED_COLUMNS: OF_0_4,
@@ -49,6 +51,7 @@ _SINCE = {
     Rule.UNSPACED_TEXT: OF_0_6,
     Rule.PATH_PARTS: OF_0_6,
     Rule.PATIENTS_IN_PATHS: OF_0_6,
+    Rule.PERSONAL_COLUMNS: OF_0_18,
 }
 
 

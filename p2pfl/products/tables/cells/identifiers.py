@@ -25,6 +25,14 @@ _SUBJECT = re.compile(
     rf"({_PERSON})|({_PERSON}|{_MEMBER}|patienten)({_NUMBERED})|id({_PERSON}|{_MEMBER}|code)|mrn|ssn"
 )
 _PERSONAL = {"name", "surname", "firstname", "lastname", "email", "mail", "address", "url"}
+_OWNER = f"{_PERSON}|{_MEMBER}|patienten|full|first|last|given|family|home|street|postal|contact"
+_NAME_OR_ADDRESS = re.compile(
+    rf"({_OWNER})*(name|surname|address|addr|street|e?mail(address)?)|nextofkin(name)?"
+    r"|vorname|nachname|anschrift|adresse|strasse|nom|nombre|apellidos?|direcci[oó]n"
+)
+_OWN_NUMBER = re.compile(
+    rf"({_OWNER})*((tele)?phone|mobile)(no|number)?|id|uid|uuid|guid|pid|iban|(case|record)id"
+)
 _PROSE = {"comment", "comments", "note", "notes", "remark", "remarks", "description", "text"}
 _MESSAGES = {"subject", "mail", "email", "patient", "person"}
 """Such a column names persons, or else holds what they have written."""
@@ -73,10 +81,21 @@ def names_identifier(name: str) -> bool:
     return names_subject(name) or _is_id(name_words(name))
 
 
+def names_person(name: str, *, has_texts: bool = True) -> bool:
+    """Whether a column is called like what tells people apart: `patient`, `id`, `address`.
+
+    Args:
+        has_texts: else it holds numbers, which are no names or addresses.
+    """
+    joined = "".join(name_words(name))
+    is_written = has_texts and bool(_NAME_OR_ADDRESS.fullmatch(joined))
+    return is_written or names_subject(name) or bool(_OWN_NUMBER.fullmatch(joined))
+
+
 def is_personal(name: str) -> bool:
     """Whether a column is called like something that leads to a person: `patient`, `email`."""
     words = {*_PERSONAL, "phone", "iban", "mrn", "ssn", "pid"}
-    return names_subject(name) or name_words(name)[-1] in words
+    return names_person(name) or name_words(name)[-1] in words
 
 
 def is_varied(distinct: int, filled: int) -> bool:

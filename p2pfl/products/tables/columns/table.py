@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Protocol, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.spellings import are_codes
 from p2pfl.products.tables.columns.spellings import level_key as level_key
 from p2pfl.support.readers.grid import name_key as name_key
@@ -151,6 +152,7 @@ class Categories:
             value, then texts by key.
         codes: (rows,) int32, an index into `levels`, or `MISSING`.
         spellings: the same rows with a level for each spelling; None if no level has several.
+        is_personal: a level may be one person's name or address, so none is published.
     """
 
     kind: ClassVar[Kind] = "category"
@@ -158,6 +160,7 @@ class Categories:
     levels: tuple[str, ...]
     codes: NDArray[np.int32]
     spellings: Categories | None = None
+    is_personal: bool = False
 
     @property
     def spelled(self) -> Categories:
@@ -182,7 +185,7 @@ class Categories:
     def take(self, rows: NDArray[np.intp]) -> Categories:
         """The column of these rows only, with the same levels."""
         spellings = self.spellings and self.spellings.take(rows)
-        return Categories(self.name, self.levels, self.codes[rows], spellings)
+        return replace(self, codes=self.codes[rows], spellings=spellings)
 
     def bits(self) -> NDArray[np.uint64]:
         """See `Column`."""
@@ -259,6 +262,7 @@ class Table:
         unlabelled: how many rows of the source were left out for lack of a label.
         spelling: the values for `--decimal` and `--dates` that the source proves, by those names.
         units: by key, "fraction" or "hours" for numbers that are not read as they are written.
+        people: whose the rows are, for the thresholds on what is published.
     """
 
     source: str
@@ -275,6 +279,7 @@ class Table:
     layout: str = ""
     spelling: Mapping[str, str] = field(default_factory=dict)
     units: Mapping[str, str] = field(default_factory=dict)
+    people: People = EACH_ROW
 
     @property
     def rows(self) -> int:
@@ -290,6 +295,7 @@ class Table:
             label=None if self.label is None else self.label.take(rows),
             groups=tuple(one.take(rows) for one in self.groups),
             sides=None if self.sides is None else self.sides[rows],
+            people=self.people.take(rows),
         )
 
 

@@ -22,6 +22,7 @@ from p2pfl.learning.numpy_learner import Floats
 from p2pfl.products.tables.cells import conversion
 from p2pfl.products.tables.cells.levels import count_levels
 from p2pfl.products.tables.columns.limits import CLASSES_MAX
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.spellings import LevelIndex
 from p2pfl.products.tables.columns.table import MISSING, Categories, level_key, text_hash
 from p2pfl.products.tables.kinds.protocol import (
@@ -61,14 +62,11 @@ class CategorySummary(ColumnSummary):
     others: Count = 0
 
     @classmethod
-    def of(cls, column: Categories, columns: int = 1) -> Self:
+    def of(cls, column: Categories, columns: int = 1, people: People = EACH_ROW) -> Self:
         """See `ColumnSummary`."""
-        rows = Counter(column.level_rows())
-        levels = {
-            level: count for level, count in rows.most_common(_LEVELS_MAX) if count >= CELL_ROWS
-        }
-        others = rows.total() - sum(levels.values())
+        levels = dict(Counter(shared_levels(column, people)).most_common(_LEVELS_MAX))
         missing = int(column.is_missing.sum())
+        others = len(column.codes) - missing - sum(levels.values())
         return cls(name=column.name, missing=missing, levels=levels, others=others)
 
     @property
@@ -81,17 +79,17 @@ class CategorySummary(ColumnSummary):
         rows, level = max(((rows, level) for level, rows in self.levels.items()), default=(0, ""))
         return level, rows
 
-    def changes(self, new: Categories, limit: float) -> Iterator[Change]:
+    def changes(self, new: Categories, limit: float, people: People) -> Iterator[Change]:
         """By the share of each level."""
-        rows = new.level_rows()
-        known = sum(rows.values())
+        rows = shared_levels(new, people)
+        known = int(new.counts.sum())
         counts = [*self.levels.values(), 0]
         places = LevelIndex(list(self.levels)).places(rows)
         for (level, count), place in zip(rows.items(), places, strict=True):
             # a level that the summary does not count may have had nearly `CELL_ROWS` rows
             before = (counts[place] or min(self.others, CELL_ROWS - 1)) / self.rows
             after = count / known
-            if count >= CELL_ROWS and abs(after - before) > limit:
+            if abs(after - before) > limit:
                 yield Change("level", before, after, level[:100])
 
 
@@ -198,7 +196,12 @@ class CategorySpec(ColumnSpec, Extended):
         )
 
     def serves_better(self, old: Self, summary: CategorySummary) -> bool:
-        """Whether it has the levels of more rows, or tells codes apart that were one."""
+        """Whether it has the levels of more rows, or tells codes apart that were one.
+
+        It also does with fewer levels: one that no site names any more may be a single person's.
+        """
+        if len(self.levels) < len(old.levels):
+            return True
         if not LevelIndex(self.levels).split <= LevelIndex(old.levels).split:
             return True
         return (old._unknown(summary) - self._unknown(summary)) / summary.rows > _NEW_LEVELS_SHARE
@@ -284,6 +287,16 @@ def _convert(column: conversion.Field, converter: conversion.Converter) -> Categ
 
 
 KIND = ColumnKind(plural="categories", convert=_convert, summary=CategorySummary, spec=CategorySpec)
+
+
+def shared_levels(column: Categories, people: People) -> dict[str, int]:
+    """The rows of each level that so many people have that it may be named."""
+    if column.is_personal:
+        return {}
+    rows = column.level_rows()
+    codes = LevelIndex(list(rows)).places(column.spelled.levels)
+    counts = people.counts(np.append(codes, len(rows))[column.spelled.codes], len(rows))
+    return {level: rows[level] for at, level in enumerate(rows) if counts[at] >= CELL_ROWS}
 
 
 def merge_categories(columns: Sequence[CategorySummary]) -> CategorySummary:

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from pydantic import model_validator
 
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.columns.table import Dates, Numbers
 from p2pfl.products.tables.kinds.number import (
     NumberEncoder,
@@ -50,7 +51,7 @@ class DateSummary(NumberSummary):
 
     kind: Literal["date"] = "date"  # type: ignore[assignment]
 
-    def changes(self, new: Numbers, limit: float) -> Iterator[Change]:
+    def changes(self, new: Numbers, limit: float, people: People) -> Iterator[Change]:
         """None: dates always move on."""
         return iter(())
 

@@ -22,6 +22,7 @@ from p2pfl.products.media import Backbone
 from p2pfl.products.tables.cells import conversion
 from p2pfl.products.tables.cells.editions import Rule
 from p2pfl.products.tables.cells.embedders import Medium
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Kind, name_key
 from p2pfl.products.tables.kinds.protocol import ColumnEncoder, ColumnSpec, ColumnSummary, Fitting
 from p2pfl.support.records import CELL_ROWS, Count, Record
@@ -152,16 +153,17 @@ class EmbeddingSummary(_Pinned, ColumnSummary):
     ] = Field({})
 
     @classmethod
-    def of(cls, column: Embeddings, columns: int = 1) -> Self:
+    def of(cls, column: Embeddings, columns: int = 1, people: People = EACH_ROW) -> Self:
         """See `ColumnSummary`."""
         missing = int(column.is_missing.sum())
         values = len(column.codes) - missing
         contents = len(np.unique(column.bits()[~column.is_missing]))
+        is_shared = contents >= CELL_ROWS and people.are_enough(~column.is_missing)
         return cls(
             name=column.name,
             missing=missing,
             values=values,
-            mean=_rounded(column.mean()) if contents >= CELL_ROWS else (),
+            mean=_rounded(column.mean()) if is_shared else (),
             counted=dict(column.tallies),
             **_pin(column.backbone),
         )

@@ -21,6 +21,7 @@ from numpy.typing import ArrayLike, NDArray
 from pydantic import Field, model_validator
 
 from p2pfl.learning.numpy_learner import Floats
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Dates, Numbers
 from p2pfl.products.tables.kinds.protocol import (
     Change,
@@ -76,17 +77,20 @@ class NumberSummary(ColumnSummary):
     squares: Annotated[float, Field(ge=0, le=1e250)] = 0.0
 
     @classmethod
-    def of(cls, column: Numbers | Dates, columns: int = 1) -> Self:
+    def of(cls, column: Numbers | Dates, columns: int = 1, people: People = EACH_ROW) -> Self:
         """See `ColumnSummary`."""
         missing = int(column.is_missing.sum())
-        values = np.sort(column.values)[: len(column.values) - missing]  # NaN sorts last
-        if len(values) < CELL_ROWS:
+        if not people.are_enough(~column.is_missing):
             return cls(name=column.name, missing=missing)
+        values = np.sort(column.values)[: len(column.values) - missing]  # NaN sorts last
         np.clip(values, -NUMBER_MAX, NUMBER_MAX, out=values)
+        ends = list(_group_ends(values, min(_GROUPS, _GROUPS_IN_ALL // columns)))
+        if people.ids:
+            ends = _joined(ends, np.argsort(column.values), people)
         return cls(
             name=column.name,
             missing=missing,
-            groups=tuple(_groups(values, min(_GROUPS, _GROUPS_IN_ALL // columns))),
+            groups=tuple(map(_group, np.split(values, ends[:-1]))),
             squares=float(values.var() * len(values)),
         )
 
@@ -130,7 +134,7 @@ class NumberSummary(ColumnSummary):
         rows, value = max(counts, default=(0, ""))
         return value, rows
 
-    def changes(self, new: Numbers, limit: float) -> Iterator[Change]:
+    def changes(self, new: Numbers, limit: float, people: People) -> Iterator[Change]:
         """By the share below a value, as in the two-sample Kolmogorov-Smirnov test."""
         values = np.sort(new.values[~new.is_missing])
         if _distance(self, values) > limit:
@@ -349,7 +353,7 @@ def _ends(given: Any) -> tuple[float, float]:
     raise ValueError("range must be [low, high], as in [18, 90]")
 
 
-def _groups(values: NDArray[np.float64], count: int) -> Iterator[Group]:
+def _group_ends(values: NDArray[np.float64], count: int) -> Iterator[int]:
     """Cut sorted values into groups; equal values stay together, a frequent one stands alone."""
     ties = np.diff(np.flatnonzero(np.r_[True, values[1:] != values[:-1], True]))
     size = max(CELL_ROWS, math.ceil(np.minimum(ties, len(values) / count).sum() / count))
@@ -368,11 +372,23 @@ def _groups(values: NDArray[np.float64], count: int) -> Iterator[Group]:
             ahead_start = int(np.searchsorted(values, ahead, "left"))
             if np.searchsorted(values, ahead, "right") - ahead_start >= size:
                 end = ahead_start
-        group = values[start:end]
-        # the clip undoes rounding, which could put neighbouring means out of order
-        mean = float(np.clip(group.mean(), group[0], group[-1]))
-        yield Group(mean, len(group), bool(group[0] == group[-1]))
+        yield end
         start = end
+
+
+def _joined(ends: Sequence[int], order: NDArray[np.intp], people: People) -> list[int]:
+    """The ends that remain when neighbouring groups of sorted rows join until they have enough."""
+    kept = [0]
+    for end in ends:
+        if people.are_enough(order[kept[-1] : end]):
+            kept.append(end)
+    return [*kept[1:-1], ends[-1]]
+
+
+def _group(values: NDArray[np.float64]) -> Group:
+    # the clip undoes rounding, which could put neighbouring means out of order
+    mean = float(np.clip(values.mean(), values[0], values[-1]))
+    return Group(mean, len(values), bool(values[0] == values[-1]))
 
 
 def _knots(column: NumberSummary, most: int, digits: int) -> tuple[float, ...]:

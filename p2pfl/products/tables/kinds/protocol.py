@@ -31,6 +31,7 @@ from p2pfl.learning.numpy_learner import Floats
 from p2pfl.products.media import Backbone
 from p2pfl.products.tables.cells.conversion import Converter, Field
 from p2pfl.products.tables.cells.options import ReadOptions
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Column, Table
 from p2pfl.support.records import Count, Record, StrictRecord, Text
 
@@ -87,8 +88,8 @@ class ColumnSummary(Record):
 
     @classmethod
     @abstractmethod
-    def of(cls, column: Any, columns: int = 1) -> Self:
-        """Summarize a column of this kind, in a table of so many; no figure has under 10 rows."""
+    def of(cls, column: Any, columns: int = 1, people: People = EACH_ROW) -> Self:
+        """Summarize a column in a table of so many columns; no figure has under 10 people."""
 
     @property
     @abstractmethod
@@ -113,7 +114,7 @@ class ColumnSummary(Record):
         """The most frequent value that is known, and its rows."""
         return "", 0
 
-    def changes(self, new: Any, limit: float) -> Iterator[Change]:
+    def changes(self, new: Any, limit: float, people: People) -> Iterator[Change]:
         """Where a share of new rows of this kind is further than `limit` from the summary's."""
         return iter(())
 

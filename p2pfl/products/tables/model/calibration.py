@@ -19,6 +19,7 @@ import numpy as np
 from numpy.typing import NDArray
 from pydantic import Field
 
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.support.records import CELL_ROWS, Number, Record
 
 _Floats: TypeAlias = NDArray[np.float64]
@@ -65,7 +66,9 @@ class Scaling(NamedTuple):
     shifts: _Floats
 
 
-def scale_sums(labels: NDArray[np.int64], probabilities: _Floats) -> ScaleSums:
+def scale_sums(
+    labels: NDArray[np.int64], probabilities: _Floats, people: People = EACH_ROW
+) -> ScaleSums:
     """The sums of (n,) classes and their finite (n, classes) probabilities."""
     logits = np.log(probabilities.clip(_PROBABILITY_MIN))
     logits -= (probabilities * logits).sum(axis=1, keepdims=True)
@@ -79,7 +82,7 @@ def scale_sums(labels: NDArray[np.int64], probabilities: _Floats) -> ScaleSums:
     # The residual of a class tells its rows. So a class with too few counts as the commonest one,
     # and the site itself corrects the gradient for that, as `next_scaling` does for the others.
     commonest = counts.argmax()
-    is_small = (counts > 0) & (counts < CELL_ROWS)
+    is_small = (counts > 0) & (people.counts(labels, len(expected)) < CELL_ROWS)
     hidden = np.where(is_small, residuals, 0)
     pivots = _pivots(expected, growth, impurity)
     gradient -= (pivots - pivots[commonest]) @ hidden

@@ -5,7 +5,7 @@ lies almost wholly in the output's bias. So each site tallies its labels and the
 prediction for them, and the bias is shifted until the two agree over all sites. A
 classifier also gets a factor on its logits, from the held-out rows (`calibration.py`).
 
-Like a summary, all figures follow a changing file only once `CELL_ROWS` rows differ.
+Like a summary, all figures follow a changing file only once the rows of `CELL_ROWS` people differ.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.results.seal import FIGURES_BYTES_MAX
 from p2pfl.errors import WireError
 from p2pfl.ports import Evaluation, Examination
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.model import scores, split
 from p2pfl.products.tables.model.calibration import ScaleSums, next_scaling, scale_sums
 from p2pfl.products.tables.model.figures.description import describe_rows
@@ -107,12 +108,12 @@ class TableExaminer:
         """
         if len(self._network.spec.classes) < 2 or self._site.history.is_doubtful:
             return False
-        return len(self._examples.held_out) >= CELL_ROWS
+        return self._examples.table.people.are_enough(self._examples.held_out)
 
     def tally(self, weights: Vector) -> bytes:
         """Say how this site's labels differ from what the model predicts for them."""
         examples = self._published()
-        if len(examples.train) < CELL_ROWS:
+        if not examples.table.people.are_enough(examples.train):
             return b""
         means = self._class_means if self._network.spec.classes else self._quantity_means
         with np.errstate(all="ignore"):
@@ -168,10 +169,11 @@ class TableExaminer:
     def examine(self, weights: Vector, *, in_detail: bool) -> Examination:
         """Score the model on the held-out rows."""
         examples = self._published()
-        rows = examples.held_out if len(examples.held_out) >= CELL_ROWS else examples.held_out[:0]
+        people = examples.table.people
+        rows = examples.held_out if people.are_enough(examples.held_out) else examples.held_out[:0]
         with np.errstate(all="ignore"):
             predicted = self._network.predict(weights, examples.encoder, rows)
-            evaluation = _evaluate(examples.truth[: len(rows)], predicted)
+            evaluation = _evaluate(examples.truth[: len(rows)], predicted, people.take(rows))
             if not (in_detail and np.isfinite(predicted).all()):
                 return Examination(evaluation)
             return Examination(evaluation, self._figures(weights, examples, predicted))
@@ -194,7 +196,7 @@ class TableExaminer:
             "warnings": tuple(text[:_WARNING_MAX] for text in warnings[:WARNINGS_MAX]),
             "is_reviewed": reviewed is not None,
             "is_grouped": bool(self._site.split.group),
-            "description": describe_rows(self._summary, self._network.spec),
+            "description": describe_rows(self._summary, self._network.spec, examples.table),
             "left_out": tuple(text[:_WARNING_MAX] for text in left_out[:LEFT_OUT_MAX]),
             "unsure_share": min(math.ceil(history.unsure_share / _UNSURE_STEP) * _UNSURE_STEP, 1.0),
             "is_history_partial": history.is_partial,
@@ -237,7 +239,8 @@ class TableExaminer:
             probabilities = self._network.predict(weights, examples.encoder, rows)
         if not np.isfinite(probabilities).all():
             return None
-        return scale_sums(examples.targets[rows].astype(np.int64), probabilities)
+        people = examples.table.people.take(rows)
+        return scale_sums(examples.targets[rows].astype(np.int64), probabilities, people)
 
     def _class_means(
         self, weights: Vector, examples: Examples
@@ -246,7 +249,8 @@ class TableExaminer:
         classes = len(self._network.spec.classes)
         labels = examples.targets[examples.train].astype(np.int64)
         counts = np.bincount(labels, minlength=classes).astype(float)
-        is_small = (counts > 0) & (counts < CELL_ROWS)
+        people = examples.table.people.take(examples.train).counts(labels, classes)
+        is_small = (counts > 0) & (people < CELL_ROWS)
         counts[is_small] = CELL_ROWS / 2  # too few to be told, also as the rest of all rows
         counts[counts.argmax()] += len(labels) - counts.sum()
         shares = counts.clip(0) / counts.clip(0).sum()
@@ -287,12 +291,12 @@ class TableExaminer:
         return gaps if len(gaps) > 2 else gaps[-1:] - gaps[:1]
 
 
-def _evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
-    """As `scores.evaluate`, but the AUC is only of classes that have enough rows."""
+def _evaluate(truth: NDArray[Any], predicted: NDArray[np.float64], people: People) -> Evaluation:
+    """As `scores.evaluate`, but the AUC is only of classes that have enough people."""
     evaluation = scores.evaluate(truth, predicted)
     if "auc" not in evaluation.metrics:
         return evaluation
-    aucs = [scores.auc(truth == one, predicted[:, one]) for one in scores.rankable(truth)]
+    aucs = [scores.auc(truth == one, predicted[:, one]) for one in scores.rankable(truth, people)]
     return replace(evaluation, metrics={"auc": fmean(aucs)} if aucs else {})
 
 

@@ -17,11 +17,11 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.columns.table import Table
 from p2pfl.products.tables.model import holdout
 from p2pfl.products.tables.model.split import Split
 from p2pfl.report.figures import UNSURE_SHARE_MAX
-from p2pfl.support.records import CELL_ROWS
 
 Mask: TypeAlias = NDArray[np.bool_]
 Entries: TypeAlias = NDArray[Any]
@@ -137,7 +137,9 @@ class RowHistory:
             before = _keys(self.entries[is_found])
             retired = np.union1d(retired, before[~_is_among(before, _keys(rows))])
         entries = np.concatenate([rows, gone])
-        is_scored = _scored(entries, holdout.with_labels(table, hashes), is_first=not self.has_rows)
+        labelled = holdout.with_labels(table, hashes)
+        people = _people(entries, table.people, split)
+        is_scored = _scored(entries, labelled, people, is_first=not self.has_rows)
         return replace(self, entries=entries, retired=retired, share=share, is_scored=is_scored)
 
     def doubted(self) -> RowHistory:
@@ -234,11 +236,21 @@ def _chance_of_match(old: NDArray[Any]) -> float:
     return float(2 * pairs + 1) / len(old)
 
 
-def _scored(entries: Entries, labelled: holdout.Hashes, *, is_first: bool) -> Mask:
+def _people(entries: Entries, present: People, split: Split) -> People:
+    """Whose the entries are. A row that has gone is known by its group, or else counts with all."""
+    if not present.ids:
+        return present
+    gone = entries["unit"][len(present.ids[0]) :]
+    if split.group is None:
+        gone = np.zeros_like(gone)
+    return People(tuple(np.concatenate([one, gone]) for one in present.ids))
+
+
+def _scored(entries: Entries, labelled: holdout.Hashes, people: People, *, is_first: bool) -> Mask:
     """Choose the held-out rows that figures may cover, and note them in the entries.
 
-    Two sets of figures that differ in a few rows would give those rows away. So new rows wait until
-    `CELL_ROWS` differ. If a few have gone or changed, that many others rest meanwhile.
+    Two sets of figures that differ in a few people would give those away. So new rows wait until
+    `CELL_ROWS` people differ. If a few have gone or changed, that many others rest meanwhile.
 
     Args:
         labelled: for each present row, its hash with the label.
@@ -247,16 +259,16 @@ def _scored(entries: Entries, labelled: holdout.Hashes, *, is_first: bool) -> Ma
     present = scored_as[: len(labelled)]
     is_held_out = ~entries["is_trained"][: len(labelled)]
     is_kept = is_held_out & (present != 0)
-    if np.count_nonzero(is_kept & (present != labelled)) >= CELL_ROWS:
+    if people.are_enough(np.flatnonzero(is_kept & (present != labelled))):
         present[is_kept] = labelled[is_kept]  # as for a new unit: they are still the same rows
-    waiting = np.count_nonzero(is_held_out & ~is_kept)
+    waiting = np.flatnonzero(is_held_out & ~is_kept)
     is_kept &= present == labelled
-    lacking = np.count_nonzero(scored_as) - np.count_nonzero(is_kept)
-    if is_first or waiting + lacking >= CELL_ROWS:
+    lacking = np.setdiff1d(np.flatnonzero(scored_as), np.flatnonzero(is_kept), assume_unique=True)
+    if is_first or people.are_enough(np.r_[waiting, lacking]):
         scored_as[:] = 0
         present[is_held_out] = labelled[is_held_out]
         return np.asarray(is_held_out)
-    if lacking:
+    if len(lacking):
         kept = np.flatnonzero(is_kept)
-        is_kept[kept[holdout.shuffled(labelled[kept])[:CELL_ROWS]]] = False
+        is_kept[people.first_enough(kept[holdout.shuffled(labelled[kept])])] = False
     return np.asarray(is_kept)

@@ -78,7 +78,7 @@ _PRIVATE_ROWS_PER_RATE = 4000
 """Of embeddings: a site's rows times its epsilon."""
 _PRIVATE_RATE_MAX = 2.0
 _FEW_ROWS = 10
-"""Peers learn roughly the rows of each class, but no smaller count than this."""
+"""Peers learn roughly the rows of each class, but this number for a class of fewer people."""
 _RELOAD_S = 1.0
 _ROWS_AT_ONCE = 1024
 
@@ -209,8 +209,10 @@ class TableLearner(Learner):
         self.examples = examples
         self.samples = len(train)
         if (classes := len(self.spec.classes)) > 1:
-            rows = np.bincount(examples.targets[train].astype(np.intp), minlength=classes)
-            self.class_rows = np.where(rows > 0, np.maximum(rows, _FEW_ROWS), 0)
+            labels = examples.targets[train].astype(np.intp)
+            rows = np.bincount(labels, minlength=classes)
+            is_told = examples.table.people.take(train).counts(labels, classes) >= _FEW_ROWS
+            self.class_rows = np.where(is_told | (rows == 0), rows, _FEW_ROWS)
         self._batches = Batches(len(train), self._batch_rows, self._rng)
 
     def _steps(self, z: Vector, steps: int, momentum: Vector | None, cues: Cues | None) -> Sum:

@@ -15,6 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.errors import StateError, WireError
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.model.history import ENTRY, RowHistory
 from p2pfl.products.tables.model.holdout import Hashes
 from p2pfl.products.tables.spec.summary import Summary
@@ -34,26 +35,39 @@ class RowMemory:
     Attributes:
         summarized: the hashes, with the labels, of the rows that the summary covers; none if they
             were lost with a damaged file.
+        people: whose those rows are.
     """
 
     history: RowHistory = field(default_factory=RowHistory)
     summary: Summary | None = None
     summarized: Hashes = field(default_factory=lambda: np.empty(0, np.uint64))
+    people: People = EACH_ROW
 
-    def stands_for(self, summary: Summary, hashes: Hashes) -> bool:
+    def stands_for(self, summary: Summary, hashes: Hashes, people: People) -> bool:
         """Whether the earlier summary stays, since this one of these rows would give a few away."""
         if self.summary is None:
             return False
+        if self.summarized.size and len(people.ids) > len(self.people.ids):
+            return False  # it has counted rows, and may name what only one person has
         if not self.summarized.size and summary.pack() == self.summary.pack():
             return False  # it gives nothing away, and makes the rows known again
         outline = summary.withheld().model_copy(update={"rows": self.summary.rows})
-        return 0 < self.changed_rows(hashes) < CELL_ROWS and outline == self.summary.withheld()
+        return (
+            0 < self.changed_people(hashes, people) < CELL_ROWS
+            and outline == self.summary.withheld()
+        )
 
-    def changed_rows(self, hashes: Hashes) -> int:
-        """In how many rows these differ from the summary's, as far as that is sure."""
+    def changed_people(self, hashes: Hashes, people: People) -> int:
+        """In how many people these rows differ from the summary's, as far as that is sure."""
         if self.summary is not None and not self.summarized.size:
-            return max(abs(len(hashes) - self.summary.rows), 1)
-        return len(np.setxor1d(hashes, self.summarized, assume_unique=True))
+            most_rows = [np.unique(one, return_counts=True)[1].max() for one in people.ids]
+            return max(abs(len(hashes) - self.summary.rows) // int(max(most_rows, default=1)), 1)
+        is_new = np.isin(hashes, self.summarized, assume_unique=True, invert=True)
+        is_gone = np.isin(self.summarized, hashes, assume_unique=True, invert=True)
+        if len(people.ids) != len(self.people.ids):
+            return max(people.count(is_new), self.people.count(is_gone))
+        both = People(tuple(map(np.concatenate, zip(people.ids, self.people.ids, strict=True))))
+        return both.count(np.r_[is_new, is_gone])
 
 
 def save_memory(state_dir: Path, memory: RowMemory) -> None:
@@ -75,6 +89,7 @@ def save_memory(state_dir: Path, memory: RowMemory) -> None:
                 is_scored=history.is_scored,
                 summary=np.frombuffer(memory.summary.pack() if memory.summary else b"", np.uint8),
                 summarized=memory.summarized,
+                people=np.array(memory.people.ids, np.uint64),
             )
     except OSError as error:
         log.warning("cannot note the rows that are trained on in %s: %s", state_dir, error.strerror)
@@ -97,8 +112,11 @@ def load_memory(state_dir: Path) -> RowMemory | None:
                 raise ValueError("its arrays do not fit")
             history = RowHistory(entries, arrays["retired"], is_scored=is_scored, **about)
             summary = arrays["summary"].tobytes()
+            summarized, people = arrays["summarized"], People(tuple(arrays.get("people", ())))
+            if any(one.shape != summarized.shape for one in people.ids):
+                raise ValueError("its arrays do not fit")
             return RowMemory(
-                history, Summary.unpack(summary) if summary else None, arrays["summarized"]
+                history, Summary.unpack(summary) if summary else None, summarized, people
             )
     except (FileNotFoundError, NotADirectoryError):
         return None

@@ -9,6 +9,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.ports import Evaluation
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.support.records import CELL_ROWS
 
 
@@ -47,10 +48,10 @@ def loss(truth: NDArray[Any], predicted: NDArray[np.float64]) -> float:
     return -float(np.log(right.clip(1e-15)).mean())
 
 
-def rankable(truth: NDArray[Any]) -> list[int]:
-    """The classes with enough rows, and enough other rows, to publish an AUC against the rest."""
-    counts = np.bincount(truth)
-    return list(np.flatnonzero((counts >= CELL_ROWS) & (len(truth) - counts >= CELL_ROWS)))
+def rankable(truth: NDArray[Any], people: People = EACH_ROW) -> list[int]:
+    """The classes with enough people, and enough others, to publish an AUC against the rest."""
+    large = np.flatnonzero(people.counts(truth) >= CELL_ROWS)
+    return [one for one in large if people.are_enough(truth != one)]
 
 
 def auc(is_positive: NDArray[np.bool_], scores: NDArray[np.float64]) -> float:

@@ -24,6 +24,7 @@ from p2pfl.product_loader import is_folder
 from p2pfl.products.tables.cells.editions import EDITION
 from p2pfl.products.tables.cells.embedders import Embedders
 from p2pfl.products.tables.cells.options import ReadOptions, Trained
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.columns.table import (
     Categories,
     Column,
@@ -89,6 +90,11 @@ class Examples:
         return self.encoder.encode(np.arange(self.table.rows))
 
     @cached_property
+    def tested(self) -> People:
+        """Whose the held-out rows are."""
+        return self.table.people.take(self.held_out)
+
+    @cached_property
     def truth(self) -> NDArray[Any]:
         """The held-out rows' classes, or their label in its own unit."""
         label = self.table.label
@@ -134,8 +140,8 @@ class Site:
         outline: of a study; it says what the columns are, and no other's name is published.
         split: which rows are held out together.
         split_warnings: of rows that belong together and lie on both sides all the same.
-        summary: follows the table once `CELL_ROWS` rows have changed, so that two summaries do not
-            give a single row away.
+        summary: follows the table once the rows of `CELL_ROWS` people have changed, so that two
+            summaries do not give one of them away.
         adopted: the kinds of the columns that `table` leaves out and the summary and the examples
             have, by name; see `adopt`.
 
@@ -201,9 +207,9 @@ class Site:
         self.split_warnings = self._leaks(table, is_resumed=earlier is not None)
         self._latest = self._explained(table, history.is_held_out, changes), hashes, history
         self.summary = self._summarize(self.table)
-        self._summarized = holdout.with_labels(table, hashes)
-        if memory.summary is not None and memory.stands_for(self.summary, self._summarized):
-            self.summary, self._summarized = memory.summary, memory.summarized
+        self._summarized = holdout.with_labels(table, hashes), table.people
+        if memory.summary is not None and memory.stands_for(self.summary, *self._summarized):
+            self.summary, self._summarized = memory.summary, (memory.summarized, memory.people)
             if not memory.summarized.size:
                 log.warning(
                     "the rows of the published statistics are not known, so those stay until the "
@@ -297,7 +303,7 @@ class Site:
         """
         self.summary = self._summarize(self._with_columns(self.table, {name: kind}))
         self.adopted = self.adopted | {name: kind}
-        self._summarized = holdout.with_labels(self.table, self._latest[1])
+        self._summarized = holdout.with_labels(self.table, self._latest[1]), self.table.people
         self._remember()
         self._untold_adoption = f"'{name}' is learnt from now"
 
@@ -362,10 +368,10 @@ class Site:
     def _take(self, table: Table, hashes: holdout.Hashes) -> None:
         """Go on with a table that was read again."""
         labelled = holdout.with_labels(table, hashes)
-        published = RowMemory(self.history, self.summary, self._summarized)
-        if published.changed_rows(labelled) >= CELL_ROWS:
+        published = RowMemory(self.history, self.summary, *self._summarized)
+        if published.changed_people(labelled, table.people) >= CELL_ROWS:
             self.summary = self._summarize(table)
-            self._summarized = labelled
+            self._summarized = labelled, table.people
         before = self.history
         self._latest = table, hashes, before.updated(table, hashes, self.split, self.config.holdout)
         self._remember()
@@ -384,7 +390,7 @@ class Site:
 
     def _remember(self) -> None:
         if self._state_dir is not None:
-            save_memory(self._state_dir, RowMemory(self.history, self.summary, self._summarized))
+            save_memory(self._state_dir, RowMemory(self.history, self.summary, *self._summarized))
 
     def _with_columns(self, table: Table, kinds: Mapping[str, Kind]) -> Table:
         """The table with these of the columns that it has left out, read from the file again."""
@@ -435,6 +441,11 @@ class Site:
         elif is_held_out.sum() < CELL_ROWS and not changes and _has_media(table):
             warnings.append(
                 f"only {is_held_out.sum()} of {table.rows:,} rows are held out, and a report needs "
+                f"{CELL_ROWS} for this site's score; bring more, or give a larger --holdout"
+            )
+        elif table.people.ids and not (self._is_private or table.people.are_enough(is_held_out)):
+            warnings.append(
+                f"only {table.people.told(is_held_out)} are held out, and a report needs "
                 f"{CELL_ROWS} for this site's score; bring more, or give a larger --holdout"
             )
         named = (printable(f"{table.source}: {warning}") for warning in warnings)

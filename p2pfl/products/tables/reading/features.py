@@ -104,6 +104,8 @@ def _special(column: Field, converter: Converter) -> Column | str | None:
     if has_messages and converter.options.follows(Rule.MESSAGES):
         return identifiers.FREE_TEXT
     is_called_person = identifiers.names_subject(column.name)
+    if converter.options.follows(Rule.PERSONAL_COLUMNS) and not has_messages:
+        is_called_person = identifiers.names_person(column.name, has_texts=column.look != "number")
     if is_called_person and len(column.cells.distinct(_SUBJECTS_MIN)[0]) >= _SUBJECTS_MIN:
         return identifiers.IDENTIFIER
     if column.has_durations:

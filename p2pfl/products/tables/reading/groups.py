@@ -27,7 +27,7 @@ def read_groups(column: Field) -> Groups:
 
 def repeating_identifier(column: Field) -> Groups | None:
     """Read a column that is, or is called, an identifier; None if it does not repeat."""
-    if not _has_repeats(column.cells):
+    if not has_repeats(column.cells):
         return None
     groups = read_groups(column)
     filled = int(groups.sizes.sum())
@@ -43,7 +43,7 @@ def repeating_identifier(column: Field) -> Groups | None:
 
 def repeating_files(column: Field) -> Groups | None:
     """Read a column of file names, whose rows describe one file each; None if none repeats."""
-    return read_groups(column) if _has_repeats(column.cells) else None
+    return read_groups(column) if has_repeats(column.cells) else None
 
 
 def likeliest_first(found: list[Groups]) -> tuple[Groups, ...]:
@@ -57,7 +57,7 @@ def likeliest_first(found: list[Groups]) -> tuple[Groups, ...]:
     return tuple(sorted(found, key=rank))
 
 
-def _has_repeats(cells: RawColumn) -> bool:
+def has_repeats(cells: RawColumn) -> bool:
     """Without a string for each row in memory, since most identifiers never repeat."""
     if isinstance(cells, NumberColumn):
         values = np.sort(cells.values)

@@ -56,6 +56,7 @@ from p2pfl.products.tables.reading.header import Header
 from p2pfl.products.tables.reading.label import look_alike, read_label, two_classes
 from p2pfl.products.tables.reading.leaks import leak_warnings
 from p2pfl.products.tables.reading.path_parts import ImagePaths
+from p2pfl.products.tables.reading.persons import Persons
 from p2pfl.products.tables.reading.sources import read_file
 from p2pfl.support import shell
 from p2pfl.support.readers.delimited import read_csv
@@ -231,6 +232,7 @@ class _Reading:
         self._grid = grid
         self._options = options
         self._header = Header(grid.header, is_strict=kinds is None)
+        self._is_guessing = kinds is None
         self._label_at = None
         if options.label is not None:
             self._label_at = self._header.index(options.label, "for --label")
@@ -247,6 +249,7 @@ class _Reading:
         chosen = self._choose(kinds)
         self._fields = {at: self._field(at) for at in chosen}
         self._identifiers = {at: self._field(at) for at in self._named_identifiers()}
+        self._persons = {at: self._field(at) for at in self._named_persons()}
         fields = [*self._fields.values()]
         if self._label_at is not None:
             fields.append(self._field(self._label_at))
@@ -285,11 +288,14 @@ class _Reading:
         table = replace(table, unlabelled=rows - len(numbers))
         if self._grid.sides is not None:
             table = replace(table, sides=self._grid.sides[numbers - 1], layout=self._grid.layout)
+        persons = Persons(self._persons.values(), numbers, self._kinds.keys(), self._options)
         for key, sift, field in self._sifts:
             table = sift(table, key, field, self._options)
         if self._awaits_subjects and not table.groups:
             self._header.index(SUBJECT, "for --group")  # raises
-        return table
+        table = persons.marked(table)
+        is_guessing = self._is_guessing and self._options.follows(Rule.PERSONAL_COLUMNS)
+        return persons.without_aliases(table) if is_guessing else table
 
     def _features(self) -> dict[str, Column]:
         found: dict[str, Column] = {}
@@ -374,6 +380,15 @@ class _Reading:
             at
             for at, name in enumerate(self._grid.header)
             if at != self._label_at and (identifiers.names_identifier(name) or self._is_group(name))
+        ]
+
+    def _named_persons(self) -> list[int]:
+        """The places of the columns that may say whose a row is, whether or not they are used."""
+        names = () if self._label_at is None else self._grid.header
+        return [
+            at
+            for at, name in enumerate(names)
+            if at != self._label_at and identifiers.names_person(name)
         ]
 
     def _is_group(self, name: str) -> bool:
@@ -500,7 +515,7 @@ class _Reading:
         )
         grid.columns.clear()
         grid.row_numbers = grid.row_numbers[is_kept]
-        for fields in (self._fields, self._identifiers):
+        for fields in (self._fields, self._identifiers, self._persons):
             for at, field in fields.items():
                 cells = field.cells.select(is_kept)
                 fields[at] = replace(field, cells=cells, row_numbers=grid.row_numbers)

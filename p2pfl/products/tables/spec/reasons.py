@@ -19,6 +19,8 @@ GUESSES = frozenset({IDENTIFIER, REPEATING, FREE_TEXT, FILE_NAMES, UNREADABLE})
 IGNORED = "ignored"
 GROUP = "group"
 UNLISTED = "unlisted"
+KEPT_OUT = frozenset({IGNORED, GROUP, UNLISTED})
+"""By the user's choice; see `Summary.naming_only`."""
 UNNAMED = "unnamed"
 UNTOLD = ""
 """Stands for the reason of a node before 0.5, which tells none."""

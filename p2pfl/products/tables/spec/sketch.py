@@ -23,7 +23,7 @@ of one size do so on average if they share a third of their levels."""
 
 def sketch_of(column: Categories) -> str | None:
     """The sketch in hexadecimal digits; None if the levels are too few to hide each other."""
-    if len(column.levels) < _LEVELS_MIN:
+    if len(column.levels) < _LEVELS_MIN or column.is_personal:
         return None
     hashes = b"".join(
         blake2b(key.encode(errors="replace"), digest_size=BYTES).digest() for key in column.keys

@@ -1,6 +1,6 @@
 """What a site publishes about its table; it serves preprocessing, statistics and quality checks.
 
-Every figure covers at least `CELL_ROWS` rows. That hides single rows from a glance, but it is no
+Every figure covers at least `CELL_ROWS` people. That hides each from a glance, but it is no
 privacy guarantee. What the figures of a column are depends on its kind.
 """
 
@@ -14,13 +14,14 @@ from numpy.typing import NDArray
 from pydantic import Field, model_validator
 
 from p2pfl.products.tables.columns.limits import CLASSES_MAX, COLUMNS_MAX
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Categories, Column, Numbers, Table, name_key
 from p2pfl.products.tables.kinds import KINDS
 from p2pfl.products.tables.kinds.category import CategorySummary
 from p2pfl.products.tables.kinds.number import NumberSummary
 from p2pfl.products.tables.kinds.protocol import ColumnSummary, one_of
 from p2pfl.products.tables.spec import sketch
-from p2pfl.products.tables.spec.reasons import UNTOLD, reason_for
+from p2pfl.products.tables.spec.reasons import KEPT_OUT, UNTOLD, reason_for
 from p2pfl.support.records import CELL_ROWS, NUMBER_MAX, Count, Extended, Number, Text
 
 LabelSummary: TypeAlias = Annotated[NumberSummary | CategorySummary, Field(discriminator="kind")]
@@ -66,6 +67,20 @@ class Summary(Extended):
         """The columns by `name_key`."""
         return {name_key(column.name): column for column in self.columns}
 
+    def naming_only(self, keys: Collection[str]) -> Summary:
+        """The same without the columns that the user keeps out, unless their keys are among these.
+
+        The very name of a column may be a secret. Other sites need it only if they have it too.
+        """
+        told = {
+            name: reason
+            for name, reason in self.left_out_reasons.items()
+            if reason not in KEPT_OUT or name_key(name) in keys
+        }
+        if len(told) == len(self.left_out):
+            return self
+        return self.model_copy(update={"left_out": tuple(told), "reasons": tuple(told.values())})
+
     def withheld(self) -> Summary:
         """The same with only the row count and the names of columns and classes."""
         label: ColumnSummary = self.label.withheld()
@@ -94,7 +109,8 @@ def summarize(table: Table, site: str = "", negative: Sequence[str] = ()) -> Sum
         pydantic.ValidationError: it is beyond the bounds of a summary.
     """
     assert table.label is not None
-    low, high = _bounds(table.label.values) if isinstance(table.label, Numbers) else (None, None)
+    label, people = table.label, table.people
+    low, high = _bounds(label.values, people) if isinstance(label, Numbers) else (None, None)
     left_out = tuple(table.left_out)[:COLUMNS_MAX]
     sketches = {
         key: found
@@ -104,8 +120,8 @@ def summarize(table: Table, site: str = "", negative: Sequence[str] = ()) -> Sum
     return Summary(
         site=site,
         rows=table.rows,
-        label=_summarize_label(table.label),
-        columns=summarize_columns(table.features.values()),
+        label=_summarize_label(label, people),
+        columns=summarize_columns(table.features.values(), people),
         left_out=left_out,
         negative=tuple(negative),
         low=low,
@@ -115,27 +131,29 @@ def summarize(table: Table, site: str = "", negative: Sequence[str] = ()) -> Sum
     )
 
 
-def summarize_columns(columns: Collection[Column]) -> tuple[ColumnSummary, ...]:
+def summarize_columns(
+    columns: Collection[Column], people: People = EACH_ROW
+) -> tuple[ColumnSummary, ...]:
     """Summarize the features of a table."""
-    return tuple(KINDS[column.kind].summary.of(column, len(columns)) for column in columns)
+    return tuple(KINDS[column.kind].summary.of(column, len(columns), people) for column in columns)
 
 
-def _summarize_label(label: Numbers | Categories) -> LabelSummary:
+def _summarize_label(label: Numbers | Categories, people: People) -> LabelSummary:
     if isinstance(label, Numbers):
-        return NumberSummary.of(label)
-    classes = zip(label.levels, label.counts.tolist(), strict=True)
-    levels = {name: rows if rows >= CELL_ROWS else 0 for name, rows in classes}
+        return NumberSummary.of(label, people=people)
+    is_told = people.counts(label.codes, len(label.levels)) >= CELL_ROWS
+    levels = dict(zip(label.levels, (label.counts * is_told).tolist(), strict=True))
     others = len(label.codes) - sum(levels.values())
     return CategorySummary(name=label.name, levels=levels, others=others)
 
 
-def _bounds(values: NDArray[np.float64]) -> tuple[float | None, float | None]:
-    """An extreme that enough rows share; else a bound of costs, shares or percentages."""
+def _bounds(values: NDArray[np.float64], people: People) -> tuple[float | None, float | None]:
+    """An extreme that enough people share; else a bound of costs, shares or percentages."""
     least = float(values.min())
     most = float(values.max())
     low = 0.0 if least >= 0 else None
     high = next((top for top in (1.0, 100.0) if least >= 0 and most <= top), None)
     if -NUMBER_MAX <= least < most <= NUMBER_MAX:
-        low = least if (values == least).sum() >= CELL_ROWS else low
-        high = most if (values == most).sum() >= CELL_ROWS else high
+        low = least if people.are_enough(values == least) else low
+        high = most if people.are_enough(values == most) else high
     return low, high

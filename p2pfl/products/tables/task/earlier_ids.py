@@ -45,6 +45,7 @@ class EarlierIds:
 
 
 def _is_same_table(one: Summary, other: Summary) -> bool:
-    # the earlier summary may be of a release that published no reasons and no sketches
-    ignored = {"site": other.site, "reasons": other.reasons, "sketches": other.sketches}
+    # the earlier summary may be of a release that published no reasons and no sketches,
+    # and it names only some of the columns that are left out
+    ignored = {key: getattr(other, key) for key in ("site", "left_out", "reasons", "sketches")}
     return not one.is_withheld and one.model_copy(update=ignored) == other

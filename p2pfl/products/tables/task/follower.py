@@ -11,6 +11,7 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.errors import ConfigError
 from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, Learner, StoredModel
+from p2pfl.products.tables.columns.table import name_key
 from p2pfl.products.tables.spec.agreement import UNKNOWN_SITE, Offer, conflict, decide, misfit
 from p2pfl.products.tables.spec.denials import Told, denied_sites, told_of
 from p2pfl.products.tables.spec.fitting import fit_spec
@@ -88,6 +89,8 @@ class SpecFollower:
         self._summaries = reader_of(SUMMARY)
         self._offers = reader_of(OFFER)
         self._published: Summary | None = None
+        self._named: set[str] = set()
+        self._noted: tuple[NodeView, int] | None = None
         self._older = OlderNodes()
         self._earlier_ids: EarlierIds | None = None
         self._warned: set[str] = set()
@@ -145,6 +148,7 @@ class SpecFollower:
         """Wait until the documents differ from those last decided on, and summaries have rested."""
         store = node.documents
         while True:
+            await self._note_names(node)
             self._publish_summary(node)
             if self._older.watch(node) or _contents(node.documents_of_run()) != decided:
                 break
@@ -155,6 +159,7 @@ class SpecFollower:
         summaries = store.named(SUMMARY)
         while node.clock() < min(changed_at + _QUIET_S, began + _WAIT_MAX_S):
             await asyncio.sleep(_POLL_S)
+            await self._note_names(node)
             self._publish_summary(node)
             if store.named(SUMMARY) != summaries:
                 summaries = store.named(SUMMARY)
@@ -168,6 +173,23 @@ class SpecFollower:
         told = {"reads": VERSION, "older": self._older.names(), "denials": self._denials_at(node)}
         own = offer.model_copy(update=told)
         node.documents.publish(OFFER, own.pack(), node.clock())
+
+    async def _note_names(self, node: NodeView) -> None:
+        """Note which of the columns that are left out here the other sites have named."""
+        left_out = set(map(name_key, self._participant.summary.left_out))
+        if left_out <= self._named or self._noted == (node, node.documents.changes):
+            return
+        self._noted = node, node.documents.changes
+        others = [one for one in node.documents if one.author != node.id]
+        named = left_out & await node.executor(self._columns_in, others)
+        if not named <= self._named:
+            self._named |= named
+            self._published = None
+
+    def _columns_in(self, documents: Sequence[Document]) -> set[str]:
+        specs = (offer.spec for offer in self._offers.read(documents).values())
+        described: list[Summary | Spec] = [*self._summaries.read(documents).values(), *specs]
+        return {key for one in described for key in one.features}
 
     def _publish_summary(self, node: NodeView) -> None:
         summary = self._participant.summary
@@ -185,10 +207,10 @@ class SpecFollower:
         except ConfigError as error:
             self._warn(f"{error}; only its names are, so --ignore some columns")
             self._shares = False
-            store.publish(SUMMARY, summary.withheld().pack(), node.clock())
+            store.publish(SUMMARY, self._shared(summary).pack(), node.clock())
 
     def _shared(self, summary: Summary) -> Summary:
-        return summary if self._shares else summary.withheld()
+        return (summary if self._shares else summary.withheld()).naming_only(self._named)
 
     def _decide(self, me: str, documents: Sequence[Document], age: int) -> Offer:
         own = self._shared(self._participant.summary)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+import numpy as np
 from threadpoolctl import threadpool_limits
 
 from p2pfl.config import DeviceConfig
@@ -15,7 +16,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.product_loader import is_folder
-from p2pfl.products.tables.columns.table import name_key
+from p2pfl.products.tables.columns.table import Dates, Numbers, Table, name_key
 from p2pfl.products.tables.model.carry_over import carry_over
 from p2pfl.products.tables.model.figures.subgroups import check_subgroups
 from p2pfl.products.tables.model.learner import TableLearner
@@ -33,6 +34,7 @@ from p2pfl.products.tables.task.resuming import earlier_spec, stored_adoptions, 
 from p2pfl.products.tables.task.second_look import SecondLook
 from p2pfl.support import shell
 from p2pfl.support.records import CELL_ROWS
+from p2pfl.support.text import printable
 from p2pfl.support.units import count_text
 
 log = logging.getLogger(__name__)
@@ -95,6 +97,8 @@ class TableTask:
             log.warning("--subgroup has no effect: this site publishes no scores by subgroup")
         for warning in self.site.table.warnings:
             log.warning("%s", warning)
+        if self._shares and pinned is None:
+            _require_people(self.site.table)
         resumed = None if pinned else earlier_spec(found, self.summary)
         spec = pinned or resumed
         self.follower = SpecFollower(
@@ -203,12 +207,12 @@ class TableTask:
                 "once; --no-share-stats refuses"
             )
         if self._shares:
-            more = ""
+            more, unit = "", "people" if self.site.table.people.ids else "rows"
             if self.site.is_embedded:
                 more = "the mean embedding, counts of broken files and copies, "
             return (
                 f"with {readers}: the names of columns and classes, the number of rows, {more}"
-                f"counts and means of groups of {CELL_ROWS} rows or more, the label's bounds, a "
+                f"counts and means of groups of {CELL_ROWS} {unit} or more, the label's bounds, a "
                 "sketch of each category with many levels, each column's correlation with the "
                 "label, drift, scores alone and in the swarm, and the figures of `p2pfl report`. "
                 "That is no privacy guarantee; --no-share-stats refuses"
@@ -274,6 +278,22 @@ def _warn_of_unused(own: Summary, spec: Spec) -> None:
                 column.name,
                 shell.quote(f"{column.name}={column.kind}"),
             )
+
+
+def _require_people(table: Table) -> None:
+    """Raise `ConfigError` if no mean may be published, without which numbers are not scaled."""
+    rows = np.arange(table.rows)
+    has_numbers = any(
+        isinstance(one, Numbers | Dates) for one in (table.label, *table.features.values())
+    )
+    if table.people.ids and has_numbers and not table.people.are_enough(rows):
+        raise ConfigError(
+            printable(
+                f"{table.source} has only {table.people.told(rows)}, and the statistics that scale "
+                f"its numbers must cover {CELL_ROWS}; give every site a --spec with ranges, or "
+                "give --no-share-stats here if another site has enough"
+            )
+        )
 
 
 def _warn_of_few_rows(learner: TableLearner, epsilon: float) -> None:

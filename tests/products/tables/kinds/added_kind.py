@@ -40,7 +40,7 @@ class LengthSummary(ColumnSummary):
     texts: int = 0
 
     @classmethod
-    def of(cls, column, columns=1):
+    def of(cls, column, columns=1, people=None):
         return cls(name=column.name, texts=np.count_nonzero(column.letters))
 
     @property

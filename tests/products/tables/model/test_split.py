@@ -60,7 +60,8 @@ def test_the_rows_of_a_group_stay_on_one_side(name, each, spell, options):
     assert_apart(one, rows, name)
     assert list(one.summary.features) == ["age", "ward", "pulse", "cost"]
     assert one.table.notes[-1].startswith(f"rows are held out by '{name}'")
-    assert not one.table.warnings
+    is_too_few = each == 20 and not options.get("is_private")
+    assert ["a report needs 10" in text for text in one.table.warnings] == [True] * is_too_few
 
 
 def test_a_person_goes_before_other_identifiers_and_a_ward_is_none():
@@ -120,8 +121,8 @@ def test_a_spec_of_another_site_does_not_make_the_group_a_feature():
 def test_an_identifier_that_is_not_taken_by_itself_gets_a_warning(rows, options):
     one = site(rows, **options)
     assert one.split.group is None
-    assert "both sides of the hold-out" in one.table.warnings[-1]
-    assert one.table.warnings[-1].endswith("give --group patient_id")
+    [warning] = [text for text in one.table.warnings if "both sides of the hold-out" in text]
+    assert warning.endswith("give --group patient_id")
     for silenced in ({"group": ""}, {"holdout": 0}):
         assert not any(
             "hold-out" in text for text in site(rows, **options, **silenced).table.warnings

@@ -1,7 +1,7 @@
 """Describes a site's rows for the report, from the summary that it publishes anyway.
 
-The summary stays among the members, but these figures go into every export. So a count below
-`CELL_ROWS` is given as `FEW`, and the largest count beside it takes up the difference.
+The summary stays among the members, but these figures go into every export. So the rows of fewer
+than `CELL_ROWS` people are given as `FEW`, and the largest count beside them takes up the rest.
 """
 
 from __future__ import annotations
@@ -9,7 +9,11 @@ from __future__ import annotations
 import math
 from collections import Counter
 
-from p2pfl.products.tables.columns.table import level_key
+import numpy as np
+
+from p2pfl.products.tables.columns.people import People
+from p2pfl.products.tables.columns.spellings import LevelIndex
+from p2pfl.products.tables.columns.table import Categories, Column, Table, level_key
 from p2pfl.products.tables.kinds.category import CategorySummary
 from p2pfl.products.tables.kinds.date import DateSummary
 from p2pfl.products.tables.kinds.number import NumberSummary
@@ -22,20 +26,29 @@ from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
 _LEVEL_MAX = 60
 
 
-def describe_rows(summary: Summary, spec: Spec) -> Description | None:
-    """Of the columns that the model reads; None if the site has too few rows."""
-    if summary.rows < CELL_ROWS:
+def describe_rows(summary: Summary, spec: Spec, table: Table) -> Description | None:
+    """Of the columns that the model reads; None if the site has too few people.
+
+    Args:
+        table: tells whose the rows are; it may differ from the summary in a few people.
+    """
+    people = table.people
+    if min(summary.rows, people.count(np.arange(table.rows))) < CELL_ROWS:
         return None
     own = summary.features
     columns = {
-        place: _values(own[key], summary.rows) if key in own else Values(missing=summary.rows)
+        place: _values(own[key], summary.rows, table.features.get(key), people)
+        if key in own
+        else Values(missing=summary.rows)
         for place, key in enumerate(list(spec.features)[:DESCRIBED_MAX])
     }
     label = summary.label
     return Description(
         rows=summary.rows,
         classes=_classes(label, spec) if isinstance(label, CategorySummary) else {},
-        label=_values(label, summary.rows) if isinstance(label, NumberSummary) else None,
+        label=_values(label, summary.rows, table.label, people)
+        if isinstance(label, NumberSummary)
+        else None,
         columns=columns,
     )
 
@@ -51,15 +64,21 @@ def _classes(label: CategorySummary, spec: Spec) -> dict[int, int]:
     return {numbers[key]: rows for key, rows in counts.items() if key in numbers}
 
 
-def _values(column: ColumnSummary, rows: int) -> Values:
+def _values(column: ColumnSummary, rows: int, cells: Column | None, people: People) -> Values:
+    if cells is None:  # the swarm's spec has it as another kind
+        return Values(missing=rows)
     missing = column.missing
-    if 0 < missing < CELL_ROWS:
+    if 0 < min(missing, people.count(cells.is_missing) or missing) < CELL_ROWS:
         missing = FEW
-    elif 0 < rows - missing < CELL_ROWS:
+    elif 0 < min(rows - missing, people.count(~cells.is_missing)) < CELL_ROWS:
         missing = rows - FEW
     if isinstance(column, CategorySummary):
         levels = Counter(column.levels).most_common(LEVELS_MAX)
         others = rows - column.missing - sum(count for _, count in levels)
+        if isinstance(cells, Categories):
+            places = LevelIndex([name for name, _ in levels]).places(cells.spelled.levels)
+            is_other = np.append(places == len(levels), False)[cells.spelled.codes]
+            others = min(others, people.count(is_other) or others)
         if 0 < others < CELL_ROWS or missing == FEW:
             levels = levels[:-1]  # or the few other rows could be counted
         return Values(missing=missing, levels={name[:_LEVEL_MAX]: n for name, n in levels})

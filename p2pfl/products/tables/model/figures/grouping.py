@@ -9,27 +9,34 @@ from typing import TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.support.records import CELL_ROWS
 
 Partition: TypeAlias = NDArray[np.intp]
 """(n,) the number of each row's group, from 0."""
 
 
-def by_value(values: NDArray[np.float64], parts: int, borders: Iterable[float] = ()) -> Partition:
+def by_value(
+    values: NDArray[np.float64],
+    parts: int,
+    borders: Iterable[float] = (),
+    people: People = EACH_ROW,
+) -> Partition:
     """Ascending groups of neighbouring values; equal values are never parted.
 
     Args:
-        values: (n,) finite, n >= `CELL_ROWS`.
+        values: (n,) finite, and of `CELL_ROWS` people or more.
         parts: so many groups of equal size are aimed at.
         borders: values above which a group begins, if the rows allow it; the first ones first.
     """
-    ordered = np.sort(values)
+    order = np.argsort(values)
+    ordered = values[order]
     parts = min(parts, len(values) // CELL_ROWS)
     quantiles = ordered[np.arange(1, parts) * len(values) // parts - 1]
     cuts = [0, len(values)]
     for cut in np.searchsorted(ordered, [*borders, *quantiles], "right").tolist():
         at = max(bisect_left(cuts, cut), 1)
-        if min(cut - cuts[at - 1], cuts[at] - cut) >= CELL_ROWS:
+        if all(map(people.are_enough, (order[cuts[at - 1] : cut], order[cut : cuts[at]]))):
             cuts.insert(at, cut)
     return np.searchsorted(ordered[cuts[1:-1]], values, "right")
 
@@ -39,7 +46,9 @@ def members(partition: Partition) -> list[NDArray[np.bool_]]:
     return [partition == group for group in range(partition.max() + 1)]
 
 
-def publishable(partition: Partition, published: Sequence[Partition], most: int) -> list[int]:
+def publishable(
+    partition: Partition, published: Sequence[Partition], most: int, people: People = EACH_ROW
+) -> list[int]:
     """The groups whose figures may be told, beside those of all rows and of `published` groups.
 
     The withheld rows can be described by subtraction, so they must pass the same test. If they do
@@ -47,9 +56,9 @@ def publishable(partition: Partition, published: Sequence[Partition], most: int)
     """
     counts = np.bincount(partition)
     largest = np.argsort(-counts, kind="stable")[:most].tolist()
-    large = [one for one in largest if counts[one] >= CELL_ROWS]
-    kept = [one for one in large if _is_safe(partition == one, published)]
-    while kept and not _is_safe(~np.isin(partition, kept), published):
+    large = [one for one in largest if people.are_enough(partition == one)]
+    kept = [one for one in large if _is_safe(partition == one, published, people)]
+    while kept and not _is_safe(~np.isin(partition, kept), published, people):
         kept.pop()
     return sorted(kept)
 
@@ -59,10 +68,11 @@ def as_published(partition: Partition, kept: Sequence[int]) -> Partition:
     return np.where(np.isin(partition, kept), partition + 1, 0)
 
 
-def _is_safe(is_member: NDArray[np.bool_], published: Sequence[Partition]) -> bool:
-    """Whether no sum of published groups differs from these rows by only a few."""
+def _is_safe(is_member: NDArray[np.bool_], published: Sequence[Partition], people: People) -> bool:
+    """Whether no sum of published groups differs from these rows by only a few people."""
     for partition in (np.zeros(len(is_member), np.intp), *published):
-        inside = np.bincount(partition, is_member)
-        if 0 < np.minimum(inside, np.bincount(partition) - inside).sum() < CELL_ROWS:
+        sides = people.counts(2 * partition + is_member, 2 * partition.max() + 2).reshape(-1, 2)
+        differing = is_member == sides.argmin(axis=1)[partition]
+        if 0 < people.count(differing) < CELL_ROWS:
             return False
     return True

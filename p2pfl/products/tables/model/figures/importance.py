@@ -15,7 +15,6 @@ from p2pfl.products.tables.model.network import Network
 from p2pfl.products.tables.model.site import Examples
 from p2pfl.products.tables.spec.spec import NumberLabel
 from p2pfl.report.figures import COLUMNS_MAX
-from p2pfl.support.records import CELL_ROWS
 
 _ROWS = 500
 """Of more, a sample is taken; fewer are shuffled several times."""
@@ -24,11 +23,13 @@ _INPUTS_MAX = 1 << 18
 
 
 def importance(network: Network, weights: Vector, examples: Examples) -> dict[int, float]:
-    """See `Figures.importance`; there are at least `CELL_ROWS` held-out rows."""
+    """See `Figures.importance`; there are at least `CELL_ROWS` held-out people."""
     rng = np.random.default_rng(0)
     held_out = examples.held_out
-    wanted = max(min(_ROWS, _INPUTS_MAX // network.inputs), CELL_ROWS)
-    by_hash = np.argsort(examples.hashes[held_out])[:wanted]
+    wanted = min(_ROWS, _INPUTS_MAX // network.inputs)
+    order = np.argsort(examples.hashes[held_out])
+    wanted = max(wanted, len(examples.tested.first_enough(order)))
+    by_hash = order[:wanted]
     sample = np.tile(by_hash, wanted // len(by_hash))
     inputs = examples.encoder.encode(held_out[sample])
     buckets = examples.encoder.buckets[held_out[sample]]

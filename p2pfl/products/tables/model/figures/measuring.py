@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Scalars, name_key
 from p2pfl.products.tables.model import scores
 from p2pfl.products.tables.model.figures import grouping
@@ -46,15 +47,15 @@ def measure(
     predicted: NDArray[np.float64],
     subgroups: Sequence[str],
 ) -> Figures:
-    """The figures of `CELL_ROWS` held-out rows or more, with these finite predictions."""
+    """The figures of `CELL_ROWS` held-out people or more, with these finite predictions."""
     spec = network.spec
-    truth = examples.truth
+    truth, people = examples.truth, examples.tested
     if isinstance(spec.label, NumberLabel):
-        figures, published = _of_quantity(truth, predicted, spec)
+        figures, published = _of_quantity(truth, predicted, spec, people)
     elif len(spec.classes) == 2:
-        figures, published = of_two_classes(truth, predicted[:, 1])
+        figures, published = of_two_classes(truth, predicted[:, 1], people)
     else:
-        figures, published = _of_classes(truth, predicted)
+        figures, published = _of_classes(truth, predicted, people)
     growth = importance(network, weights, examples)
     more = {
         "subgroups": tuple(_subgroups(subgroups, spec, examples, predicted, published)),
@@ -64,10 +65,10 @@ def measure(
 
 
 def of_two_classes(
-    truth: NDArray[Any], probabilities: NDArray[np.float64]
+    truth: NDArray[Any], probabilities: NDArray[np.float64], people: People = EACH_ROW
 ) -> tuple[Figures, list[Partition]]:
     """The cells of (n,) rows with these probabilities of the second class, and their partition."""
-    partition = grouping.by_value(probabilities, _PARTS, THRESHOLDS)
+    partition = grouping.by_value(probabilities, _PARTS, THRESHOLDS, people)
     is_above = probabilities > 0.5
     is_cut = not np.intersect1d(partition[is_above], partition[~is_above]).size
     cells = _cells(partition, truth == 1, probabilities)
@@ -75,12 +76,12 @@ def of_two_classes(
 
 
 def _of_classes(
-    truth: NDArray[Any], probabilities: NDArray[np.float64]
+    truth: NDArray[Any], probabilities: NDArray[np.float64], people: People
 ) -> tuple[Figures, list[Partition]]:
     answers = probabilities.argmax(axis=1)
     confidence = probabilities.max(axis=1)
-    partition = grouping.by_value(confidence, _PARTS)
-    kept = grouping.publishable(truth, [partition], records.CLASSES_MAX)
+    partition = grouping.by_value(confidence, _PARTS, people=people)
+    kept = grouping.publishable(truth, [partition], records.CLASSES_MAX, people)
     named = answers
     if probabilities.shape[1] > records.CLASSES_MAX:
         named = np.where(np.isin(answers, kept), answers, records.OTHER)
@@ -110,12 +111,12 @@ def _cells(
 
 
 def _of_quantity(
-    truth: NDArray[Any], predicted: NDArray[np.float64], spec: Spec
+    truth: NDArray[Any], predicted: NDArray[np.float64], spec: Spec, people: People
 ) -> tuple[Figures, list[Partition]]:
     digits = _digits(spec)
     errors = predicted - truth
-    by_prediction = grouping.by_value(predicted, _PARTS // 2)
-    by_error = grouping.by_value(errors, _PARTS)
+    by_prediction = grouping.by_value(predicted, _PARTS // 2, people=people)
+    by_error = grouping.by_value(errors, _PARTS, people=people)
 
     def mean(values: NDArray[Any]) -> float:
         return _rounded(values.mean(), digits)
@@ -148,10 +149,10 @@ def _subgroups(
         if not isinstance(column, Scalars):
             continue  # the swarm's spec has left it out
         levels, partition = levels_of(column, spec, examples.held_out)
-        kept = grouping.publishable(partition, published, records.LEVELS_MAX)
+        kept = grouping.publishable(partition, published, records.LEVELS_MAX, examples.tested)
         published = [*published, grouping.as_published(partition, kept)]
         truth = examples.truth
-        by_class = _divisible(partition, kept, truth) if len(spec.classes) == 2 else []
+        by_class = _divisible(partition, kept, examples) if len(spec.classes) == 2 else []
         groups = []
         for at in kept:
             rows = partition == at
@@ -162,12 +163,16 @@ def _subgroups(
         yield Subgroups(column=column.name[:_LEVEL_MAX], groups=tuple(groups))
 
 
-def _divisible(partition: Partition, kept: Sequence[int], truth: NDArray[Any]) -> list[int]:
-    """The subgroups in which both classes have enough rows, and leave enough or none outside."""
-    found = [at for at in kept if scores.rankable(truth[partition == at])]
+def _divisible(partition: Partition, kept: Sequence[int], examples: Examples) -> list[int]:
+    """The subgroups in which both classes have enough people, and leave enough or none outside."""
+    truth, people = examples.truth, examples.tested
+    found = [
+        at for at in kept if scores.rankable(truth[partition == at], people.take(partition == at))
+    ]
     found.sort(key=lambda at: -np.count_nonzero(partition == at))
     while found:
-        outside = np.bincount(truth[~np.isin(partition, found)])
+        is_outside = ~np.isin(partition, found)
+        outside = people.take(is_outside).counts(truth[is_outside])
         if not ((outside > 0) & (outside < CELL_ROWS)).any():
             break
         found.pop()
