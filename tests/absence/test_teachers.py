@@ -1,10 +1,14 @@
 """Which earlier model teaches the classes of absent members."""
 
 import asyncio
+import math
+from itertools import count
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
+from p2pfl.absence.teachers import Teachers
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.node.status import describe
 from tests.absence.test_absences import Y, kept, play
@@ -97,3 +101,25 @@ def test_a_sleeper_does_not_teach_from_before_its_sleep():
         assert teacher(d) in (teacher(a), teacher(b))
 
     play(story, train={"steps_max": 2})
+
+
+@pytest.mark.parametrize("still_absent", [[True, False], [True, True]], ids=["first", "both"])
+async def test_no_copy_of_a_replaced_model_teaches(still_absent):
+    """Two members have left in turn, so there are two teachers and two copies in reserve."""
+    state, member = SimpleNamespace(lineage=0), SimpleNamespace(trained_at=math.inf)
+    node = SimpleNamespace(
+        state=state,
+        clock=count().__next__,
+        peers=SimpleNamespace(heard_at=lambda _, now: now),
+        member_record=SimpleNamespace(known={"b": member, "c": member}, present={"b"}, away={"c"}),
+    )
+
+    async def copy_mean():
+        return SimpleNamespace(weights=np.float32([state.lineage]))
+
+    teachers = Teachers(node, SimpleNamespace(store=None, results=None, writer=None), copy_mean)
+    for absent in [False, False], [False, False], [True, False], [True, True]:
+        before = await teachers.teacher_of(np.array(absent), may_need_one=True)
+    state.lineage = 1
+    after = await teachers.teacher_of(np.array(still_absent), may_need_one=True)
+    assert (before.weights[0], after.weights[0]) == (0, 1)

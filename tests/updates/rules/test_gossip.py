@@ -102,6 +102,26 @@ def test_a_member_is_not_level_until_the_others_have_said_what_they_hold_of_a_va
     assert state_of(a) == state_of(gone)
 
 
+@pytest.mark.parametrize(
+    ("is_recovering", "previous_at", "expected"),
+    [
+        (True, 0.5, lag.Delivery.TO_ALL),
+        (True, 1.0, lag.Delivery.TO_SOME),
+        (True, 1.5, lag.Delivery.TO_SOME),
+        (False, 0.5, lag.Delivery.UNDER_WAY),
+    ],
+)
+def test_a_stalled_neighbour_counts_as_served_if_it_has_confirmed_since_the_previous_update(
+    is_recovering, previous_at, expected
+):
+    a, b = (Member(n, first_weights()) for n in range(2))
+    talk(a, b, 0), talk(a, b, 0)
+    a.step(1), talk(a, b, 1)
+    a.step(2)
+    a.gossip.links[b.id].is_recovering = is_recovering
+    assert lag.delivery(a.gossip, 2, previous_at) is expected
+
+
 def test_the_start_sends_only_the_pieces_that_differ():
     pretrained = first_weights(size=10 * PIECE_VALUES)
     other = pretrained.copy()
