@@ -25,7 +25,7 @@ from p2pfl.core.results.provenance import REPLACED, SEALED, SHARED
 from p2pfl.sim.world import EPOCH_S
 from tests.sim.fleet_kinds import LOOPS, RELAY, TABLE, devices_in_spec
 from tests.sim.fleet_models import UPDATES_MAX, updates_in
-from tests.sim.last_release import module, record_of
+from tests.sim.last_release import module
 
 TRAINED_UPDATES = 10
 """Fewer may be lost unsaid, as are the last ones of a device that falls asleep."""
@@ -217,7 +217,7 @@ class Checks:
     def have_heard(self, members, since):
         """Whether each has heard of everybody's steps since then; a relay passes those on late."""
         ids = [one.disk.node for one in members if one.place in self._places(members)]
-        records = [record_of(host.node).known for host in members]
+        records = [host.node.member_record.known for host in members]
         return all(
             one in known and known[one].trained_at > since for known in records for one in ids
         )
@@ -225,7 +225,7 @@ class Checks:
     def have_missed(self, members, absent):
         """Whether the failure detector of each member has noticed that these devices are away."""
         ids = {one.disk.node for one in absent}
-        return not any(ids & record_of(host.node).here for host in members)
+        return not any(ids & host.node.member_record.here for host in members)
 
     def look_at_seal(self, host):
         """Check that a seal hides no newcomer; a calm may outlast that, as the next seal comes."""
@@ -316,7 +316,7 @@ class Checks:
         return sorted(trainers - {one.disk.node for one in members} - status["retired"].keys())
 
     def _check_export(self, host, export, status, members):
-        awaited = set(self.absent_ids(members, status)) & record_of(host.node).known.keys()
+        awaited = set(self.absent_ids(members, status)) & host.node.member_record.known.keys()
         if awaited:  # by docs/which-model.md, the result is then from before they left
             return
         lacking = self._places(members) - set(self._log.device[export].tolist())

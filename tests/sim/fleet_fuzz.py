@@ -37,7 +37,7 @@ from tests.sim.fleet_models import (
     UpdateLog,
     updates_in,
 )
-from tests.sim.last_release import commands, node_of, record_of
+from tests.sim.last_release import commands, node_of
 from tests.sim.mishaps import Result, pick
 from tests.sim.state_dirs import as_state_dir
 
@@ -357,7 +357,7 @@ class Fleet:
 
     def _denied(self):
         """Return the ids that any running node denies."""
-        records = [record_of(host.node) for host in self._hosts(Presence.UP)]
+        records = [host.node.member_record for host in self._hosts(Presence.UP)]
         return {
             node for one in records for node, denial in one.denials.items() if not denial.is_lifted
         }
@@ -453,7 +453,7 @@ class Fleet:
         members, told = self._members(), len(self.story)
         for host in members:
             for node in self.checks.absent_ids(members, self.checks.status(host)):
-                if node in record_of(host.node).known:
+                if node in host.node.member_record.known:
                     await self._retire(host, node)
         if len(self.story) > told:
             await self.calm()

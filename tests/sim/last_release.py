@@ -65,12 +65,11 @@ def commands(package, name):
 
 def node_of(package, *, mode, **arguments):
     """Build a node from today's arguments; one of the last release chooses its mode itself."""
-    return module(package, "node").Node(**arguments, **({"mode": mode} if package == TODAY else {}))
-
-
-def record_of(node):
-    """Return the record of members of a node of either release."""
-    return node.member_record if hasattr(node, "member_record") else node.keeper.shared.record
+    if package == TODAY:
+        return module(package, "node").Node(mode=mode, **arguments)
+    node = module(package, "node").Node(**arguments)
+    node.member_record = node.keeper.shared.record  # where the world and the checks look for it
+    return node
 
 
 class _Importer:
