@@ -46,8 +46,6 @@ ABSENT_SHARE = 0.75
 _OUTNUMBERED = 2
 """And only if another has kept so many times its share, since classes that shrink alike do not push
 each other down."""
-_ALIKE = 0.35
-"""Rounding to a factor of two can put equal mixes of classes a third apart, in total variation."""
 _CLASSES, _AWAY = "classes", "away"
 _CLASSES_MAX = 1024
 _STATED_BYTES_MAX = 1 + 2 * _CLASSES_MAX
@@ -259,16 +257,8 @@ class Absences:
         found = map(int, np.flatnonzero(its > ABSENT_SHARE * whole))
         return [names[one] if len(names) == size else one for one in found]
 
-    def are_alike(self, member: str, others: Iterable[str]) -> bool:
-        """Return whether the counts show that a member has the classes of each of the others."""
-        own = self._stated_mix(member)
-        return own is not None and all(
-            mix is not None and mix.size == own.size and np.abs(mix - own).sum() / 2 <= _ALIKE
-            for mix in map(self._stated_mix, others)
-        )
-
-    def _stated_mix(self, member: str) -> NDArray[np.float64] | None:
-        """Return the share of each class in a member's rows; None if it states none."""
+    def stated_rows(self, member: str) -> NDArray[np.float64] | None:
+        """Return roughly how many rows of each class a member has; None if it states none."""
         if member == self._node.id:
             # members read the warnings that follow from this, so withheld counts stay out
             levels = self._levels if self._tells else b""
@@ -276,8 +266,7 @@ class Absences:
             known = self._record.known.get(member)
             levels = known.stated[1:] if known else b""
         bits = np.frombuffer(levels[: len(levels) // 2], np.uint8)
-        rows = np.where(bits > 0, 2.0 ** bits.astype(float), 0.0)
-        return rows / rows.sum() if rows.any() else None
+        return np.floor(0.75 * 2.0 ** bits.astype(float)) if bits.any() else None
 
     def at_risk(self, model: Provenance) -> list[str]:
         """Name those without whom this model has trained on, unless all their classes are kept."""

@@ -266,8 +266,13 @@ class NodeConfig(Frozen):
 
     @property
     def waits_for_slow(self) -> bool:
-        """Whether they do, unless the learner is a loop."""
+        """Whether all of them do."""
         return self.train.wait_for_slow and self.may_wait
+
+    @property
+    def waits_for_outvoted(self) -> bool:
+        """Whether those do whose data would be outvoted; a preset runs as it was published."""
+        return self.train.is_auto("wait_for_slow") and self.may_wait and self.preset == "default"
 
     @property
     def tells_samples(self) -> bool:

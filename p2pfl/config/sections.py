@@ -32,6 +32,7 @@ class TrainConfig(WithAuto):
         "weighting",
         "common_steps",
         "freeze_batchnorm",
+        "wait_for_slow",
     )
 
     cycle_target_s: Positive = Field(
@@ -101,12 +102,13 @@ class TrainConfig(WithAuto):
     )
     wait_for_slow: bool = Field(
         False,
-        description="in gossip, bound the lead in steps over the slowest member that trains",
+        description="in gossip, bound the lead in steps over the slowest member that trains. auto: "
+        "only over members whose data would be outvoted",
     )
     rest_s: NonNegative = Field(
         120.0,
         description="longest pause between cycles once no node learns any more; 0 keeps the whole "
-        "swarm awake, and is the default in the simulator",
+        "swarm awake",
     )
     backoff_max_s: Positive = Field(
         5.0, description="longest pause after training went non-finite several times in a row"

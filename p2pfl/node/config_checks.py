@@ -117,11 +117,6 @@ def unused_by(learner: Learner, config: NodeConfig) -> Iterator[str]:
     """Yield a warning for each key that asks for something that this learner lacks."""
     if learner.plan is None and not learner.is_loop:
         yield from idle_in_gossip(config, learner)
-    if learner.is_loop and config.waits_for_slow:
-        yield (
-            "train.wait_for_slow does nothing in a loop, which cannot wait in gossip; by epochs "
-            "it can, with at_most=1"
-        )
     cannot_keep = learner.class_rows is None and not (learner.plan or learner.awaits_data)
     if config.may_keep_classes and cannot_keep:
         without = "without a classifier whose loss the node computes itself"
@@ -157,8 +152,7 @@ def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]
     """Yield a warning for each key that concerns only the mixing of whole models."""
     why = "in a run by epochs, whose members add updates instead of mixing models"
     keys = ["train.momentum train.drift_correction train.keep_classes train.share_schedule"]
-    if not is_loop:  # a loop has been told at its start
-        keys.append("train.wait_for_slow")
+    keys.append("train.wait_for_slow")
     keys += [f"gossip.{key}" for key in GossipConfig.model_fields if key != "last_mix_s"]
     if config.preset != "default":
         yield f"the preset does not give {config.preset} {why}"

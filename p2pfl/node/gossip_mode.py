@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class GossipMode:
-    """Trains at the node's own pace, and waits for nobody unless `train.wait_for_slow` is set.
+    """Trains at the node's own pace, and waits only for slow members, as `speeds.py` says.
 
     Args:
         node: all its components exist already, but for `mode`, `peering` and `responder`.
@@ -46,7 +47,10 @@ class GossipMode:
             **mode_parts.trainer_arguments(node, inputs),
             before_update=self._before_update,
             is_halted=self._is_halted,
-            steps_allowed=node.speeds.steps_allowed,
+            # a loop waits in its own thread, so that it can always hand its steps over
+            steps_allowed=(lambda: sys.maxsize)
+            if node.learner.is_loop
+            else node.speeds.steps_allowed,
         )
         self.spending = self.trainer.spending
         self.capabilities = mode_parts.exchange_capabilities(node)

@@ -8,6 +8,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Protocol
 
+import numpy as np
+from numpy.typing import NDArray
+
 from p2pfl.core.exchange.step_counts import StepCounts
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import Provenance
@@ -87,6 +90,8 @@ class Finishing(Protocol):
 class SpeedWatch(Protocol):
     """Follows how fast the members train; `speeds.py` explains each method."""
 
+    may_be_held: bool
+
     def check(self) -> None:
         """Measure the speeds."""
 
@@ -139,8 +144,8 @@ class Absence(Rider, Protocol):
     def last_together(self) -> Mapping[str, str]:
         """Return the names by id of those who last trained together."""
 
-    def are_alike(self, member: str, others: Iterable[str]) -> bool:
-        """Return whether the counts show that a member has the classes of each of the others."""
+    def stated_rows(self, member: str) -> NDArray[np.float64] | None:
+        """Return roughly how many rows of each class a member has; None if it states none."""
 
 
 class Replacing(Protocol):

@@ -1,20 +1,27 @@
 """Unequal speeds in gossip, where a member's data count in proportion to its steps.
 
-A node says how much each member really counts, and warns of one that counts far too little, or has
-fallen far below its own usual pace. With `train.wait_for_slow` it waits for the slowest member. No
-update is ever weighted by speed.
+A node says how much each member really counts, and waits for those whose data it would outvote
+(`core/exchange/outvoting.py`); with `train.wait_for_slow = true`, for all. No update is ever
+weighted by speed. Unless that key is set, two rules keep the waiting from doing harm:
+
+- A member that is overloaded or throttled, or falls far below its own speed, holds nobody back.
+- A node keeps pace with a fast member that does not wait, such as one of an earlier release. Else
+  that member would outvote this node too.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import sys
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-from p2pfl.core.exchange.step_counts import BREAK_S, StepCounts
+from p2pfl.core.exchange.outvoting import SLOWER_MAX, TOO_LITTLE, Outvoting
+from p2pfl.core.exchange.step_counts import BREAK_S, SLOW_SHARE, StepCounts
 from p2pfl.core.results.node_state import KnownMember
 from p2pfl.core.update.rest import QUIET_S
+from p2pfl.core.wire import Value
 from p2pfl.core.wire.capabilities import COMMON_END, EARLIER_EPOCHS
 from p2pfl.node import weighting
 
@@ -23,23 +30,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_TOO_LITTLE = 0.25
-"""A member that counts under this part of its intended share is warned of."""
 _WINDOW_S = 15.0
-"""It must do so in two windows of this length in a row."""
+"""The mean speed is too high for minutes after a change, so windows of this length show changes."""
 _SET_STEPS = COMMON_END | EARLIER_EPOCHS
 """The run of such a trainer sets its steps."""
-
-
-class _Speed(NamedTuple):
-    """The lower and the higher of a member's mean speed and that of the latest window.
-
-    The mean is too high for minutes after a node has begun to wait, and a window may fall between
-    two steps.
-    """
-
-    low: float
-    high: float
 
 
 class Speeds:
@@ -47,6 +41,9 @@ class Speeds:
 
     Args:
         known: the members of the checkpoint that the node starts from.
+
+    Attributes:
+        may_be_held: whether `steps_allowed` may be finite; a loop's thread reads it at each step.
     """
 
     def __init__(self, node: Components, known: Iterable[KnownMember] = ()) -> None:
@@ -59,20 +56,30 @@ class Speeds:
             slow = {one.node: one.usual_speed for one in known if one.usual_speed > 0}
             self._counts.restore(slow, node.clock())
         self._told_slow: set[str] = set()
-        self._waits = node.config.waits_for_slow and not node.learner.is_loop
+        self.may_be_held = self._waits_for_all = node.config.waits_for_slow
+        self._outvoting = Outvoting()
+        self._awaited: set[str] = set()
+        self._awaits_since = math.inf
+        self._not_waiting: set[str] = set()
+        self._stalled: set[str] = set()
         self._waited_at: dict[str, float] = {}
         self._window_began = node.clock()
         self._window_counts: dict[str, int] = {}
+        self._loss_counts: dict[str, int] = {}
         self._too_slow: set[str] = set()
         self._warned_of: set[str] = set()
+        self._told_awaited: set[str] = set()
 
     def steps_allowed(self) -> int:
         """Return how many steps the next cycle may have; 0 while the node has to wait."""
-        if not self._waits:
+        if not self.may_be_held:
             return sys.maxsize
         self._observe()
         now = self._node.clock()
         room = self._counts.room(now, self._node.rest.pause_s(now))
+        if not self._waits_for_all:
+            least = max((room.get(peer, 0) for peer in self._not_waiting), default=0)
+            room = {peer: max(room[peer], least) for peer in self._awaited if peer in room}
         self._waited_at = {peer: at for peer, at in self._waited_at.items() if peer in room}
         self._waited_at |= {peer: now for peer, steps in room.items() if not steps}
         return min(room.values(), default=sys.maxsize)
@@ -117,7 +124,7 @@ class Speeds:
         return of_slow + ([] if self._node.peers.is_alone() else self._warnings)
 
     def check(self) -> None:
-        """Measure the speeds, and log each member that counts too little once."""
+        """Measure the speeds, choose whom to wait for, and log each change once."""
         node = self._node
         if node.keeper is None and node.status is None:
             return  # a lean simulation cannot afford a counter for each pair of nodes
@@ -125,39 +132,91 @@ class Speeds:
         if untold := self.slow_members() - self._told_slow:
             self._told_slow |= untold
             log.warning("%s", self._slow_warning(untold))
+        self._find_outvoted()
         if node.clock() - self._window_began >= _WINDOW_S:
-            self._judge(self._end_window())
+            self._end_window()
+        if node.config.waits_for_outvoted:
+            self._choose_awaited()
 
-    def _end_window(self) -> dict[str, _Speed]:
-        """Return the speeds of those that have trained since the last call."""
-        now = self._node.clock()
-        before, counts = self._window_counts, self._counts.counts()
-        seconds = now - self._window_began
-        self._window_counts = counts
-        self._window_began = now
-        return {
-            member: _Speed(*sorted((mean, max(counts[member] - before[member], 0) / seconds)))
-            for member, mean in self._counts.speeds().items()
-            if member in before and member not in self._counts.slow
+    def _find_outvoted(self) -> None:
+        node, outvoting, speeds = self._node, self._outvoting, self._counts.usual()
+        if math.isnan(outvoting.first_loss) and node.progress.first_loss is not None:
+            outvoting.first_loss = node.progress.first_loss
+        slowest, fastest = min(speeds.values(), default=0.0), max(speeds.values(), default=0.0)
+        are_even = slowest >= TOO_LITTLE * fastest and not outvoting.outvoted
+        if not are_even:
+            before, self._loss_counts = self._loss_counts, self._counts.counts()
+            for member in speeds:
+                loss = self._stated(member).get("loss")
+                is_new = before.get(member) != self._loss_counts[member]
+                if is_new and isinstance(loss, float) and math.isfinite(loss):
+                    outvoting.on_loss(member, loss)
+        classes = node.mode.absences
+        outvoting.update(
+            speeds,
+            {} if are_even else weighting.intended(node),
+            classes.stated_rows if classes else lambda _: None,
+            node.clock(),
+        )
+
+    def _stated(self, member: str) -> Mapping[str, Value]:
+        """Return the status that a member has gossiped; what it withholds decides nothing."""
+        return self._node.status.gossip.values_of(member) if self._node.status else {}
+
+    def _choose_awaited(self) -> None:
+        node, speeds = self._node, self._outvoting.speeds
+        least, own = max(speeds.values(), default=0.0) / SLOWER_MAX, speeds.get(node.id, 0.0)
+        self._awaited = {
+            member
+            for member in self._outvoting.outvoted - self._stalled
+            if least <= speeds[member] < own and not self._is_held_back(member)
         }
+        self.may_be_held = bool(self._awaited)
+        if not self._awaited:
+            self._awaits_since, self._not_waiting, self._waited_at = math.inf, set(), {}
+            return
+        self._awaits_since = min(self._awaits_since, node.clock())
+        far_slower = {member for member in self._awaited if 2 * speeds[member] < own}
+        if untold := far_slower - self._told_awaited:
+            self._told_awaited |= untold
+            log.warning(
+                "this node keeps to the pace of %s, up to %.0f times slower, whose data it would "
+                "otherwise outvote; train.wait_for_slow = false stops that",
+                weighting.names(node, untold),
+                own / min(speeds[member] for member in untold),
+            )
 
-    def _judge(self, speeds: Mapping[str, _Speed]) -> None:
-        was_too_slow = self._too_slow
-        self._too_slow = _count_too_little(speeds, weighting.intended(self._node))
+    def _is_held_back(self, member: str) -> bool:
+        stated = self._stated(member)
+        is_throttled = stated.get("state") == "throttled" or member in self._node.peers.metered
+        return is_throttled or stated.get("overloaded") is True
+
+    def _end_window(self) -> None:
+        """Find who has stalled, who does not wait, and who still counts too little."""
+        node, outvoting, began = self._node, self._outvoting, self._window_began
+        before, counts = self._window_counts, self._counts.counts()
+        self._window_counts, self._window_began = counts, node.clock()
+        seconds, means = node.clock() - began, self._counts.speeds()
+        steps = {m: max(counts[m] - before[m], 0) for m in outvoting.speeds if m in before}
+        # a window may fall between two counts
+        high = {m: max(n, self._counts.steps_per_count(m)) / seconds for m, n in steps.items()}
+        low = {m: min(n / seconds, means[m]) for m, n in steps.items()}
+        slow = outvoting.outvoted & steps.keys()
+        self._stalled = {m for m in slow if high[m] < SLOW_SHARE * outvoting.speeds[m]}
+        pace = min((high[m] for m in self._awaited if m in high), default=math.inf)
+        if began - self._awaits_since >= _WINDOW_S / 2:  # the others have had time to begin too
+            self._not_waiting = {m for m in low if pace < TOO_LITTLE * low[m]} - {node.id}
+        fastest, was_too_slow = max(low.values(), default=0.0), self._too_slow
+        self._too_slow = {m for m in slow if high[m] < TOO_LITTLE * fastest}
         self._warnings = []
-        lasting = self._too_slow & was_too_slow  # a cold start or a single stall passes
-        if not lasting or self._node.lateness.is_overloaded:  # its own warning has the cause
+        lasting = self._too_slow & was_too_slow  # waiting takes a while to show
+        if not lasting or node.lateness.is_overloaded:  # its own warning has the cause
             return
-        slowest = min(speeds[member].high for member in lasting)
-        faster = [member for member, speed in speeds.items() if slowest < _TOO_LITTLE * speed.low]
-        fast = [member for member in faster if member not in self._too_slow]
-        slow = {member for member in lasting if not self._has_like_data(member, fast)}
-        if not slow:
-            return
-        ratio = max(speed.low for speed in speeds.values()) / slowest
-        self._warnings = [self._warning(slow, fast, ratio)]
-        if not slow <= self._warned_of:
-            self._warned_of |= slow
+        slowest = min(high[member] for member in lasting)
+        fast = [member for member in low if slowest < TOO_LITTLE * low[member]]
+        self._warnings = [self._warning(lasting, fast, fastest / slowest)]
+        if not lasting <= self._warned_of:
+            self._warned_of |= lasting
             log.warning("%s", *self._warnings)
 
     def _observe(self) -> None:
@@ -177,7 +236,8 @@ class Speeds:
                 self._counts.forget_pace(peer)
             # a node that is paused has no rest of its own, but hears of the others'
             is_resting = rest_s or (node.rest.is_held_back and node.rest.quiet_s(now) > QUIET_S)
-            self._counts.judge(first_hand, now, is_paced=bool(is_resting or self.waits_for()))
+            is_paced = is_resting or (self._waits_for_all and self.waits_for())
+            self._counts.judge(first_hand, now, is_paced=bool(is_paced))
 
     @property
     def _is_gossiping(self) -> bool:
@@ -195,10 +255,6 @@ class Speeds:
             if peer not in idle and not node.peers.supports(peer, _SET_STEPS)
         ]
 
-    def _has_like_data(self, member: str, others: list[str]) -> bool:
-        classes = self._node.mode.absences
-        return classes is not None and classes.are_alike(member, others)
-
     def _slow_warning(self, slow: set[str]) -> str:
         return (
             f"slow, at under a quarter of the usual pace: {weighting.names(self._node, slow)}; "
@@ -211,20 +267,16 @@ class Speeds:
         of_fast = weighting.names(node, fast)
         if not node.config.may_wait:
             advice = "nodes cannot wait for each other with privacy or in robust mode"
-        elif node.learner.is_loop and node.id in fast:
-            advice = "a loop cannot wait in gossip, but by epochs it can, with at_most=1"
+        elif ratio > SLOWER_MAX or slow & self._stalled or any(map(self._is_held_back, slow)):
+            advice = (
+                "waiting would halt the swarm, so move those data to a faster device, or set "
+                f"train.wait_for_slow = true at {of_fast}"
+            )
         else:
-            advice = f"set train.wait_for_slow = true at {of_fast} (a task can wait, a loop cannot)"
+            advice = (
+                f"set train.wait_for_slow = true at {of_fast}; a loop needs a release after 0.17"
+            )
         return (
-            f"the data of {weighting.names(node, slow)} count under a quarter of their share, "
+            f"the data of {weighting.names(node, slow)} count far less than their share, "
             f"beside up to {ratio:.0f} times as many steps at {of_fast}; {advice}"
         )
-
-
-def _count_too_little(speeds: Mapping[str, _Speed], intended: Mapping[str, float]) -> set[str]:
-    if not speeds:
-        return set()
-    # where an older member states no rule, the shares are unknown, but speed counts as ever
-    shares = {member: intended.get(member, 1 / len(speeds)) for member in speeds}
-    mean = sum(shares[member] * speeds[member].low for member in speeds) / sum(shares.values())
-    return {member for member, speed in speeds.items() if speed.high < _TOO_LITTLE * mean}

@@ -76,6 +76,7 @@ class SealedRun:
             serial=serial,
             clock=node.clock,
             finished=finished,
+            is_guessing=lambda: node.progress.is_guessing,
             has_outgrown_seal=keeper.has_outgrown_seal,
             to_seal=keeper.to_seal,
             record=node.member_record,

@@ -65,6 +65,7 @@ class Sealer:
         documents: where statements are published and read.
         serial: runs the learner between its steps.
         finished: returns why the node has nothing more to learn; empty if it has.
+        is_guessing: returns whether its model is still at chance.
         has_outgrown_seal: returns whether its sealed model is from before most of the learning.
         to_seal: see `Keeper.to_seal`.
         record: knows who is excluded or retired, and is told the number of the run.
@@ -95,6 +96,7 @@ class Sealer:
     serial: Serial
     clock: Clock
     finished: Callable[[], str]
+    is_guessing: Callable[[], bool]
     has_outgrown_seal: Callable[[], bool]
     to_seal: Callable[[bool], Result]
     record: MemberRecord
@@ -357,6 +359,7 @@ class Sealer:
             planned=self.planned,
             can_store=not self.results.disk_fault,
             copied_at=self.copies.advanced_at,
+            is_guessing=self.is_guessing(),
         )
 
     def _publish(self) -> None:

@@ -1,4 +1,4 @@
-"""Unequal speeds are shown and warned of, and `train.wait_for_slow` evens them out."""
+"""Unequal speeds are shown, and evened out where they do harm or `train.wait_for_slow` is set."""
 
 import asyncio
 from types import SimpleNamespace
@@ -10,7 +10,7 @@ from p2pfl.cli.inspect import format_status
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange.step_counts import BREAK_S, StepCounts
 from p2pfl.dashboard.view import view
-from p2pfl.node.config_checks import idle_in_run_by_epochs, overruled, unused_by
+from p2pfl.node.config_checks import idle_in_run_by_epochs, overruled
 from p2pfl.node.status import describe
 from p2pfl.sim.world import World
 from tests.absence.test_absences import MODEL, X, Y, learner_of
@@ -20,6 +20,7 @@ from tests.node.swarm import Quadratic, virtual
 CORNERS = np.eye(3, dtype=np.float32)
 ROW = np.arange(Y.size)
 WAITING = {"train": {"wait_for_slow": True}}
+HURRYING = {"train": {"wait_for_slow": False}}
 QUIET = {"membership": {"probe_interval_s": 2.0}}
 
 
@@ -42,8 +43,8 @@ async def steps_in(seconds, *nodes):
 
 @virtual
 async def test_a_slow_member_is_shown_with_what_it_counts_and_warned_of_once(swarm, caplog):
-    desktop, board = fast(swarm), slow(swarm, **WAITING)  # the key is on the wrong node
-    await asyncio.sleep(60)
+    desktop, board = fast(swarm, **HURRYING), slow(swarm, **WAITING)  # the key is on the wrong node
+    await asyncio.sleep(70)
     for node in (desktop, board):
         status = describe(node)
         rows = view(status, now=0, started=0, exchanged_at={})["nodes"]
@@ -51,9 +52,9 @@ async def test_a_slow_member_is_shown_with_what_it_counts_and_warned_of_once(swa
         assert shares["c3"] == (0.5, pytest.approx(1 / 41, abs=0.01))
         assert "50 % (counts 2 %)" in format_status(status)
         (warning,) = status["warnings"]
-        assert warning.startswith("the data of c3 count under a quarter of their share")
+        assert warning.startswith("the data of c3 count far less than their share")
         assert "set train.wait_for_slow = true at a1" in warning
-    assert caplog.text.count("under a quarter") == 2
+    assert caplog.text.count("far less than their share") == 2
     await swarm.stop("c3")
     await asyncio.sleep(1)
     assert describe(desktop)["warnings"] == []
@@ -80,7 +81,7 @@ async def test_a_node_that_waits_is_not_called_fast_for_its_steps_before_the_slo
     await asyncio.sleep(20)
     slow(swarm)
     await asyncio.sleep(70)
-    assert "under a quarter" not in caplog.text
+    assert "under a quarter" not in caplog.text and "far less" not in caplog.text
 
 
 @pytest.mark.slow
@@ -140,10 +141,9 @@ def test_a_member_that_rests_with_the_swarm_is_in_no_break():
 
 def test_the_key_says_where_it_does_nothing():
     config = NodeConfig(**WAITING)
-    loop = Quadratic(CORNERS[0])
-    loop.is_loop = True
-    assert "in a loop, which cannot wait" in " ".join(unused_by(loop, config))
-    assert "wait_for_slow does nothing" in " ".join(idle_in_run_by_epochs(config, is_loop=False))
+    for is_loop in (False, True):
+        warnings = idle_in_run_by_epochs(config, is_loop=is_loop)
+        assert "wait_for_slow does nothing" in " ".join(warnings)
     assert not list(overruled(config))
     for guard in ({"privacy": {"epsilon": 1}}, {"fault_model": "byzantine"}):
         guarded = NodeConfig(**WAITING, **guard)
@@ -153,17 +153,17 @@ def test_the_key_says_where_it_does_nothing():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("owner", "weighting", "is_warned"),
+    ("owner", "weighting", "waits"),
     [(Y % 2, "auto", True), (ROW // 3 % 2, "auto", False), (ROW // 3 % 2, "equal", True)],
     ids=["unlike", "like", "withheld"],
 )
-def test_class_counts_that_show_like_data_spare_the_warning(owner, weighting, is_warned):
+def test_a_node_waits_unless_the_class_counts_show_like_data(owner, weighting, waits):
     world = World(
         seed=1,
         names="ab",
         config=NodeConfig(train={"cycle_min_s": 1, "weighting": weighting}),
         learner=lambda place, _: learner_of(lambda: MODEL, (X[owner == place], Y[owner == place])),
-        step_s=[0.005, 0.5],
+        step_s=[0.01, 0.5],
         recorder=SimpleNamespace(record=lambda *_: None, on_down=lambda _: None),
     )
 
@@ -171,6 +171,38 @@ def test_class_counts_that_show_like_data_spare_the_warning(owner, weighting, is
         for host in world.hosts:
             world.start(host)
         await asyncio.sleep(50)
-        return [bool(host.node.speeds.warnings()) for host in world.hosts]
+        assert not any(host.node.speeds.warnings() for host in world.hosts)
+        return [bool(host.node.speeds.waits_for()) for host in world.hosts]
 
-    assert world.play(script) == [is_warned] * 2
+    assert world.play(script) == [waits, False]
+
+
+@virtual
+async def test_by_default_a_node_waits_for_unlike_data_until_their_member_hangs(swarm, caplog):
+    desktop, board = fast(swarm), slow(swarm)
+    await asyncio.sleep(45)
+    assert await steps_in(20, desktop, board) == pytest.approx([20, 20], abs=4)
+    assert caplog.text.count("keeps to the pace of c3") == 1
+    board.throttle.is_held = True
+    await asyncio.sleep(35)
+    assert await steps_in(5, desktop) == [200]
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_node_keeps_up_with_a_fast_member_that_does_not_wait(swarm):
+    nodes = fast(swarm), fast(swarm, "b2", **HURRYING), slow(swarm)
+    await asyncio.sleep(80)
+    own, other, _ = await steps_in(30, *nodes)
+    assert own > 0.8 * other > 900
+    assert "wait_for_slow = true at a1, b2" in " ".join(describe(nodes[0])["warnings"])
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_member_that_is_over_a_hundred_times_slower_is_only_warned_of(swarm):
+    desktop = fast(swarm)
+    swarm.start("c3", Quadratic(CORNERS[1], 0.005), step_s=4.0, train={"evaluate_every_s": 3600})
+    await asyncio.sleep(100)
+    assert await steps_in(5, desktop) == [200]
+    assert "waiting would halt the swarm" in " ".join(describe(desktop)["warnings"])

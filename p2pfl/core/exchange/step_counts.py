@@ -307,6 +307,19 @@ class StepCounts:
         """Return the steps a second of all that are not in a break."""
         return {member: counter.speed for member, counter in self._stepping.items()}
 
+    def usual(self) -> dict[str, float]:
+        """As `speeds`, without those that are slow or have had too few counts."""
+        return {
+            member: counter.speed
+            for member, counter in self._stepping.items()
+            if counter.is_measured and member not in self.slow
+        }
+
+    def steps_per_count(self, member: str) -> float:
+        """Return by how much the count of a member of `speeds` usually grows at once."""
+        counter = self._stepping[member]
+        return counter.speed * median_low(counter.gaps)
+
     def room(self, now: float, rest_s: float) -> dict[str, int]:
         """Return how many more steps this node may take beside each peer that it waits for."""
         return {

@@ -5,8 +5,8 @@ most recently received first, each forwarded a few times (as in SWIM, section 4.
 quickwit-oss/chitchat). They are forwarded as opaque bytes, so a new key needs no change here and
 passes through nodes that do not know it.
 
-Status is for display only and is not authenticated. A forged state lasts only while it is repeated,
-because a state written `_OVERRIDE_S` later replaces any version.
+Status is not authenticated, and decides nothing but whether a slow member is waited for. A forged
+state lasts only while it is repeated: one written `_OVERRIDE_S` later replaces any version.
 
 Every node computes swarm-wide statistics from the states (`summary`). For the consensus distance, a
 state includes a sketch of the weights (`sketch.py`). Models move farther in a second than they
@@ -178,6 +178,11 @@ class StatusGossip:
     def others(self) -> tuple[StatusEntry, ...]:
         """Return the states of other nodes, including dead ones, in no particular order."""
         return tuple(self._others.values())
+
+    def values_of(self, node: str) -> Mapping[str, Value]:
+        """Return the latest state of a node, which may be this one; empty if there is none."""
+        entry = self._own if node == self._me else self._others.get(node)
+        return entry.values if entry else {}
 
     def live(self, is_left_out: Callable[[str], bool] | None = None) -> list[Mapping[str, Value]]:
         """Return the states of live nodes, starting with this node's."""

@@ -1,13 +1,15 @@
 """Resting: a swarm that learns nothing more trains and exchanges rarely.
 
 A node has reached a *plateau* when doubling its training has improved neither its loss nor its
-accuracy. Every packet says how long ago any node was last known to be learning. Nodes rest only
-when that is long ago, so one newcomer wakes all, and none rests before the others.
+accuracy, and the model does better than guessing. Every packet says how long ago any node was last
+known to be learning. Nodes rest only when that is long ago, so one newcomer wakes all, and none
+rests before the others.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 WINDOW_S, WINDOW_CYCLES = 30.0, 100
 """The shortest window over which loss and accuracy are averaged."""
@@ -41,7 +43,9 @@ class Rest:
         self._cycles, self._losses, self._accuracies = 0, 0.0, 0.0
         self._before = math.inf, 0.0
 
-    def on_cycle(self, loss: float, accuracy: float | None, now: float) -> None:
+    def on_cycle(
+        self, loss: float, accuracy: float | None, now: float, is_guessing: Callable[[], bool]
+    ) -> None:
         """Record a training cycle's loss, and the latest accuracy."""
         usual = self._before[0]
         if self.pause_s(now) and loss - usual > _JUMP * abs(usual) + 10 * _LOSS_OF_CLASSES:
@@ -56,7 +60,9 @@ class Rest:
         means = self._losses / self._cycles, self._accuracies / self._cycles
         little = max(_LOSS_SHARE * abs(means[0]), 0.0 if accuracy is None else _LOSS_OF_CLASSES)
         is_flat = abs(self._before[0] - means[0]) <= little
-        self.is_learning = not (is_flat and means[1] - self._before[1] <= _ACCURACY)
+        self.is_learning = (
+            not (is_flat and means[1] - self._before[1] <= _ACCURACY) or is_guessing()
+        )
         self._before, self._window_ends = means, 2 * now - self._began
         self._cycles, self._losses, self._accuracies = 0, 0.0, 0.0
 

@@ -2,7 +2,7 @@
 
 In every mode it knows the loop's learning rate and loss, and captures what a checkpoint needs.
 
-In gossip, the loop trains its own copy of the weights (`working_copy.py`), and waits for no peer.
+In gossip, the loop trains its own copy of the weights (`working_copy.py`), and awaits no exchange.
 After each step it looks at the node's cues: it hands its steps over if the cycle is up or a peer
 calls, and otherwise takes in what exchanges have mixed.
 """
@@ -210,8 +210,10 @@ class LoopLearner(Learner):
             self._loss = loss.detach() if hasattr(loss, "detach") else loss
         return rate
 
-    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
-        """Count the loop's steps, apply the swarm's momentum, and hand over if that is due."""
+    def advance(
+        self, mixed: GossipState, steps: int, loss: Any, *, ends_cycle: bool = False
+    ) -> None:
+        """Count the loop's steps, apply the swarm's momentum, and hand over if due or asked to."""
         rate = self.count(steps, loss)
         if not self._is_asked and not self._requests.empty():
             self.await_request(0)
@@ -225,7 +227,7 @@ class LoopLearner(Learner):
             self._steps_pushed, self._pushed = due, self._pushed + push
             if due == self._usual_steps:
                 self._descend = None
-        if self._is_due(mixed):
+        if ends_cycle or self._is_due(mixed):
             self._hand_over(mixed)
         elif has_changed := self._cues.take_flows():
             self.weights.wait()  # before the cost is timed

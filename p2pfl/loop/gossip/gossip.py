@@ -1,7 +1,11 @@
-"""The loop's side of gossip: it hands its steps over without waiting, and shows the result."""
+"""The loop's side of gossip: it hands its steps over, and shows the result.
+
+It waits only where a task would, for slow members (`node/speeds.py`).
+"""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -21,6 +25,10 @@ from p2pfl.support.spool import tell
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
+
+_POLL_S = 0.1
+_ASK_EVERY_S = 2.0
+"""A loop that may have to wait asks its node this often, even if it has steps left."""
 
 
 class GossipLoop(Loop):
@@ -59,6 +67,8 @@ class GossipLoop(Loop):
         self._state = thread.state
         self._keeper = thread.keeper
         self._told_of_age = -1
+        self._steps_left = 0
+        self._ask_at = 0.0
         self._first_steps = self._told_at_steps = self._state.own_steps
         # told with the first step, since a script may still call `Swarm.epochs` until then
         self._idle_keys = idle_in_gossip(thread.node.config, learner)
@@ -238,7 +248,29 @@ class GossipLoop(Loop):
         for warning in self._idle_keys:
             log.warning("%s", warning)
         self.on_steps(steps)
-        self._learner.advance(self._state, steps, loss)
+        node = self._thread.node
+        self._steps_left -= steps
+        must_ask = node.speeds.may_be_held and (
+            self._steps_left <= 0 or node.clock() > self._ask_at
+        )
+        self._learner.advance(self._state, steps, loss, ends_cycle=must_ask)
+        if must_ask:
+            self._await_slow_members()
+
+    def _await_slow_members(self) -> None:
+        """Wait until the node has counted the steps so far, and allows more."""
+        thread, speeds = self._thread, self._thread.node.speeds
+
+        async def steps_allowed() -> int:
+            if not (steps := speeds.steps_allowed()):
+                await asyncio.sleep(_POLL_S)
+            return steps
+
+        self._learner.await_request(WATCH_S)
+        self._steps_left = 0
+        while thread.is_running and not (self._steps_left or thread.is_finished):
+            self._steps_left = thread.call(steps_allowed) or 0
+        self._ask_at = thread.node.clock() + _ASK_EVERY_S
 
     def _explain(self, result: Checkpoint | None) -> None:
         """Warn if the node has chosen a model that the program may not expect."""

@@ -12,6 +12,7 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import LATEST
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.training.guessing import is_guessing
 from p2pfl.ports import Clock, Evaluation, Learner
 from p2pfl.support.text import printable
 
@@ -28,7 +29,7 @@ class Progress:
         last_cycle_at: when the latest cycle ended, moved forward by the pauses since.
         cycles_of_run: the cycles that count for `stop.cycles`, which include those of the nodes
             that this one has replaced in the same process.
-        loss: the mean loss of the newest cycle.
+        loss, first_loss: the mean loss of the newest cycle, and of the first since the start.
         evaluation: the newest evaluation that may be published.
         own_evaluation: the newest evaluation of all, which only this device's terminal shows.
         scored_model: the name of the model that these two are of.
@@ -50,6 +51,7 @@ class Progress:
     last_cycle_at: float
     cycles_of_run: int = 0
     loss: float | None = None
+    first_loss: float | None = None
     evaluation: events.Evaluated | None = None
     own_evaluation: Evaluation | None = None
     scored_model: str = ""
@@ -66,6 +68,12 @@ class Progress:
     def accuracy(self) -> float | None:
         """The accuracy of the newest evaluation that may be published."""
         return self.evaluation.accuracy if self.evaluation else None
+
+    @property
+    def is_guessing(self) -> bool:
+        """Whether the model has yet to learn anything; private test data have no say."""
+        found = self.own_evaluation if self.evaluation else None
+        return is_guessing(steps_of(self.state.age), found, self.loss, self.learner.class_rows)
 
     @property
     def learning_rate(self) -> float | None:
@@ -92,6 +100,8 @@ class Progress:
         self.last_cycle_at = now
         self.cycles += 1
         self.loss = loss if math.isfinite(loss) else None
+        if self.first_loss is None:
+            self.first_loss = self.loss
         age, own_steps = steps_of(self.state.age), self.state.own_steps
         self.recorder.record(events.Cycle(now, self.cycles, steps, age, own_steps, loss, seconds))
 

@@ -210,7 +210,7 @@ class Trainer:
         self.state.on_cycle(now - self.progress.last_cycle_at, update.learning_rate, now)
         self.progress.cycles_of_run += 1
         loss = math.nan if self.spending else update.loss
-        self.rest.on_cycle(loss, self.progress.accuracy, now)
+        self.rest.on_cycle(loss, self.progress.accuracy, now, lambda: self.progress.is_guessing)
         self.progress.record_cycle(update.steps, loss, seconds, now)
 
     async def _starting_weights(self) -> tuple[Vector, Snapshot | None]:

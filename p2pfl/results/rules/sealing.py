@@ -77,6 +77,7 @@ class Situation:
         planned: None unless it trains by epochs.
         can_store: its last attempt to store a sealed model has not failed.
         copied_at: when a copy of a model, to or from it, last got further.
+        is_guessing: its model is still at chance.
     """
 
     age: int
@@ -92,6 +93,7 @@ class Situation:
     planned: Planned | None = None
     can_store: bool = True
     copied_at: float = -math.inf
+    is_guessing: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,12 +259,12 @@ class Sealing:
                 self.ask_for_seal()  # few steps follow, if any
 
     def _follow_seals(self) -> None:
-        steps = self.situation.steps
+        steps, is_guessing = self.situation.steps, self.situation.is_guessing
         for seal in self.seals.observe():
             if seal.candidate.era != self.plateau.era:
                 self.plateau = Plateau(steps, seal.candidate.era)
             if seal.loss is not None:
-                self.plateau.record(seal.loss, steps, self.situation.now)
+                self.plateau.record(seal.loss, steps, self.situation.now, is_guessing=is_guessing)
 
     def _follow_sites(self) -> None:
         attendance, situation = self.attendance, self.situation

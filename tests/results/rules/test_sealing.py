@@ -169,6 +169,22 @@ def test_the_last_model_stays_the_same_while_a_site_may_be_fetching_it_from_a_re
     assert (final.is_complete, final.candidate.model) == (True, first.model)
 
 
+def test_a_plateau_at_chance_does_not_end_the_run_and_the_patience_begins_after_it():
+    swarm = Swarm(*LISTED)
+    usual = swarm.situation
+    swarm.situation = lambda name: replace(usual(name), is_guessing=True)
+    for _ in range(12):
+        swarm.work(10)
+    assert swarm.phases() == {Phase.TRAINING}
+    assert swarm.sites[0].plateau.expected_at is None
+    swarm.situation = usual
+    swarm.work(20)
+    assert swarm.phases() == {Phase.TRAINING}
+    for _ in range(20):
+        swarm.work(10)
+    assert swarm.work_until_ended().candidate.ending == PLATEAU
+
+
 def test_the_plateau_comes_when_it_was_expected():
     swarm = Swarm(*LISTED)
     north = swarm.sites[0]
