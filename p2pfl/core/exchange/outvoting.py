@@ -1,9 +1,9 @@
 """Finds the slow members whose data the fast ones outvote, so that a node can wait for them.
 
-In gossip, a member's data count in proportion to its steps. They count too little under a quarter of
-the mean speed, or a sixteenth of the highest, since many slow members pull the mean down. Waiting
-costs steps, so the member is *outvoted* only if that does harm. The first of these that is known
-decides:
+In gossip, a member's data count in proportion to its steps. They count too little under a quarter
+of the mean speed, or a sixteenth of the highest, since many slow members pull the mean down.
+Waiting costs steps, so the member is *outvoted* only if that does harm. The first of these that is
+known decides:
 
     class counts    some class of the member counts too little as well
     class counts    they are like those of the faster members, so there is no harm
