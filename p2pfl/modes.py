@@ -81,7 +81,6 @@ def _gossip(node: Node, inputs: ModeInputs, keeper: Keeper, model: Checkpoint | 
 def _as_host(node: Node, inputs: ModeInputs, gossip: GossipMode) -> GossipMode:
     """Let the members of a run meet through this node, if it has no data."""
     if not node.learner.has_data:
-        node.incompatible.may_host = True
         relay, host = partial(_relay, node, inputs.spawn), partial(_host, node, inputs.spawn)
         gossip.attach("rounds", _OnDemand(Capability.LOCKSTEP, RoundSync, relay))
         gossip.attach("updates", _OnDemand(Capability.UPDATES, ShareUpdates, host))

@@ -15,7 +15,6 @@ from p2pfl.absence.teachers import Teachers
 from p2pfl.core.exchange.catch_up import FIRST_VALUES, TEACHER_EXTENSION
 from p2pfl.core.parameters import Vector, read_only
 from p2pfl.core.parameters.parts import span, unit_of
-from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Pull
 from p2pfl.node.exchange.download import pull
 from p2pfl.node.mode_parts import TICK_S
@@ -41,7 +40,7 @@ async def fetch_teacher(node: Components, teachers: Teachers, stand_in: Checkpoi
     await asyncio.sleep(TICK_S)  # by then, all that are not behind have passed this age
     classes = np.packbits(np.bincount(np.array(teachers.kept_classes, np.intp)) > 0)
     request, peers = stand_in.age.to_bytes(_AGE_BYTES) + classes.tobytes(), node.peers
-    able = (one for one in node.puller.download_sources() if peers.supports(one, Capability.AWAY))
+    able = (one for one in node.puller.download_sources() if peers.was_heard(one))
     found = None
     for peer in [one for one in able if one not in peers.metered][:_ASKED_MAX]:
         if teachers.stand_in is not stand_in or (found := await _fetch(node, peer, request)):
@@ -52,7 +51,7 @@ async def fetch_teacher(node: Components, teachers: Teachers, stand_in: Checkpoi
 async def _fetch(node: Components, peer: str, request: bytes) -> tuple[Vector, int] | None:
     size, unit, age = node.layout.size, 0, None
     weights = node.scratch(4 * size).view(np.float32)
-    while node.peers.is_alive(peer) and node.peers.reads_extensions(peer):
+    while node.peers.is_alive(peer):
         start = unit * unit_of(size)
         part, unit = span(size, unit, FIRST_VALUES)
         asked = Pull("float32", part)

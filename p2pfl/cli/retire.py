@@ -53,10 +53,7 @@ def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     costs = announce_costs(state_dir, f"retire {member}", as_json=as_json)
     answer = _ask(state_dir / RETIRE_REQUEST, member) | {"warnings": costs}
     outcome = [f"{_named(answer)} is retired", *_losses(answer), *_reached(answer)]
-    if_unable = (
-        "so the wait goes on at {}, which may hold up seals; upgrade there, and at any relay on "
-        "the way"
-    )
+    if_unable = "so the wait goes on at {}, which may hold up seals"
     _print(answer, outcome, _doubts(answer, if_unable), as_json=as_json, quiet=quiet)
 
 
@@ -89,8 +86,8 @@ def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
         *_reached(answer),
     ]
     if_unable = (
-        "so the device can still reach the swarm's model through {}; upgrade there and at any "
-        f"relay on the way, or restart with --deny {answer['node']}"
+        "so the device can still reach the swarm's model through {}; "
+        f"restart there with --deny {answer['node']}"
     )
     doubts = list(_doubts(answer, if_unable))
     if names := list_text(answer["cut_off"], _SHOWN):
@@ -199,7 +196,7 @@ def _classes(classes: list[int | str]) -> str:
 def _doubts(answer: Mapping[str, Any], if_unable: str) -> Iterator[str]:
     """Say who may not know; `if_unable` has `{}` for the members that cannot follow."""
     if names := list_text(answer["unable"], _SHOWN):
-        yield f"an earlier p2pfl or another mode cannot follow, {if_unable.format(names)}"
+        yield f"another mode cannot follow, {if_unable.format(names)}"
     if names := list_text(answer["pending"], _SHOWN):
         yield f"not yet confirmed by {names}; leave this node running, and it passes it on"
     if names := list_text(answer["indirect"], _SHOWN):

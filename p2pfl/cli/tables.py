@@ -185,7 +185,7 @@ Examples:
 @click.option(
     "--spec-version",
     type=click.IntRange(1, 2),
-    help="1 is for sites that run p2pfl 0.3. Default: the lowest that the tables need.",
+    help="1 has no buckets and no bounds of the label. Default: the lowest that the tables need.",
 )
 @overwrite_option
 @json_option
@@ -214,7 +214,7 @@ def spec(
     if spec_version == 1:
         found = found.as_version_1()
         if found.version != 1:
-            raise ConfigError("a spec of version 1 has no images or texts; upgrade the other sites")
+            raise ConfigError("a spec of version 1 has no images or texts; omit --spec-version")
     write_new(out, spec_text(found.for_privacy() if private else found).encode())
     if as_json:
         facts = {"file": str(out), "label": found.label.name, "columns": found.kinds}

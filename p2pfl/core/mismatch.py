@@ -86,11 +86,6 @@ def unequal_batchnorm(states: Sequence[Mapping[str, Any]]) -> dict[str, str]:
                 "batchnorm": f"BatchNorm is {own} here and {theirs} at {name}, which may cost "
                 "accuracy; give all members the same train.freeze_batchnorm and train.momentum"
             }
-        if own == FROZEN and theirs is None and "peak_rate" in state:
-            return {
-                "batchnorm": f"BatchNorm is frozen here but not at {name}, which may cost "
-                "accuracy; gossip freezes it only in releases after 0.16, so upgrade that member"
-            }
     return {}
 
 

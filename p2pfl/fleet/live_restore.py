@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.exchange.replica import Cause
-from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps
+from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps, next_generation
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.fleet.restore_rules import INITIAL, private_choice, restored_age
@@ -75,7 +75,7 @@ class LiveRestore:
         if node.learner.has_private and not node.learner.is_loop:
             await self._restoring.serial(self._restore_private, chosen.learner)
         origins = self._restoring.origins
-        age = restored_age(chosen.age, origins.old_peers.above(self._highest_generation()))
+        age = restored_age(chosen.age, next_generation(self._highest_generation()))
         origins.own = origins.own.restored(node.id, self._node.today(), is_anew=is_anew)
         state.replace_model(chosen.weights.copy(), age, Cause.RESTORE)
         if node.current_run is not None:

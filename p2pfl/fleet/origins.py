@@ -3,13 +3,13 @@
 The extension `origin` is read before the weights of its packet are. After any restore it goes with
 all weights. Before, it goes to a peer only until that has stated the same, and has answered an
 exchange that carried it. A peer takes weights without an origin for those of the last one it read.
-A release up to 0.15 states none; see `older_releases.py`.
+A node in another mode, such as a study's site, states none, so its model's trainers stand in.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -28,7 +28,7 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import COMMON_END, Capability
 from p2pfl.core.wire.messages import Ack, Body, CatchUp, Exchange, Flow, Model, Packet
 from p2pfl.errors import WireError
-from p2pfl.fleet.older_releases import OldPeers, origin_by_trainers, will_name_trainers
+from p2pfl.models.trainers import TRAINERS_EXTENSION, key_of, unpack_keys
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
@@ -71,7 +71,6 @@ class Origins:
         # a program has restored a model by giving the checkpoint a higher age
         if generation_of(node.state.age) > generation_of(saved.age):
             self.own = replace(self.own, is_dated=False)
-        self.old_peers = OldPeers(saved, node.config.limits.max_peers)
         self.generations: dict[str, int] = {}
         self.is_gossiping = True
         self._node = node
@@ -124,7 +123,6 @@ class Origins:
     def on_packet(self, packet: Packet) -> None:
         """Read a member's packet, before its weights are used."""
         peer, age = packet.sender, getattr(packet.body, "age", 0)
-        self.old_peers.on_packet(packet)
         if age:
             put_bounded(self.generations, peer, generation_of(age), self._limit)
         if isinstance(packet.body, Flow) and peer in self._sent:
@@ -136,7 +134,7 @@ class Origins:
         elif isinstance(packet.body, _WITH_MODEL) and packet.capabilities & Capability.ORIGINS:
             put_bounded(self._offers, age, self._stated.get(peer, Origin()), _OFFERS_KEPT)
         elif isinstance(packet.body, _WITH_MODEL):
-            self._on_older_release(packet, age)
+            self._on_unstated(packet, age)
 
     def _on_stated(self, packet: Packet, theirs: Origin, generation: int) -> None:
         put_bounded(self._stated, packet.sender, theirs, self._limit)
@@ -154,10 +152,10 @@ class Origins:
         elif is_averaged:
             self._adopt(self.own.merged(theirs), is_same_model=True)
 
-    def _on_older_release(self, packet: Packet, age: int) -> None:
+    def _on_unstated(self, packet: Packet, age: int) -> None:
         run = self._node.current_run
         known = [*self.own.founders, *(run.trained_by() if run else ())]
-        theirs, found = origin_by_trainers(packet, age, known)
+        theirs, found = _origin_by_trainers(packet, age, known)
         if self._take_side(packet, generation_of(age), found):
             put_bounded(self._offers, age, self._as_successor(theirs, found), _OFFERS_KEPT)
 
@@ -172,7 +170,7 @@ class Origins:
         if self._node.rpc.is_apart(peer):  # an ended run, above all, must keep its generation
             return False
         age = self._state.age
-        needed = generation_beside(age, generation, found, self.old_peers.above(generation))
+        needed = generation_beside(age, generation, found)
         if needed > generation_of(age):
             self._raise_generation(needed)
         return True
@@ -190,7 +188,7 @@ class Origins:
         """Return the origin that the node has if this model replaces its own."""
         if theirs.is_dated or found is Relation.STRANGER:
             return theirs
-        # an older release may name none of the founders that this node's peers know
+        # a model's trainers may include none of the founders that this node's peers know
         return replace(self.own.merged(theirs), is_dated=False)
 
     def shuns(self, peer: str) -> bool:
@@ -212,7 +210,9 @@ class Origins:
         if request.capabilities & Capability.ORIGINS:
             # the members of a run by epochs state none, and mix with their guests
             return not request.capabilities & COMMON_END
-        return generation > own and will_name_trainers(request, self._node.rpc.announced)
+        both_name_trainers = request.capabilities & self._node.rpc.announced & Capability.TRAINERS
+        lacks_trainers = bool(both_name_trainers) and TRAINERS_EXTENSION not in request.extensions
+        return generation > own and lacks_trainers
 
     # --- changes of the own model -----------------------------------------------------------------
 
@@ -243,3 +243,16 @@ def _stated_in(packet: Packet) -> tuple[Origin, int] | None:
         if not age or generation_of(age) == generation:
             return origin, generation
     return None
+
+
+def _origin_by_trainers(packet: Packet, age: int, own: Iterable[str]) -> tuple[Origin, Relation]:
+    """Stand in for the origin of a packet's model, and relate it to one with these trainers.
+
+    It is a stranger's only if they have no trainer in common but its sender.
+    """
+    trainers = unpack_keys(packet.extensions.get(TRAINERS_EXTENSION, b""))
+    # such a member follows any restored model, and has then trained the stranger's too
+    telling = trainers - {key_of(packet.sender)} or trainers
+    found = relation(Origin.of_trainers(own, age), Origin.of_trainers(telling, age))
+    theirs = Origin.of_trainers(trainers or [packet.sender], age).bounded()
+    return theirs, found if found is Relation.STRANGER else Relation.UNKNOWN

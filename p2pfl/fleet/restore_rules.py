@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pfl.core.generations import age_of, generation_of, steps_of
+from p2pfl.core.generations import age_of, generation_of, next_generation, steps_of
 from p2pfl.core.results.listing import Listing
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
-from p2pfl.fleet.older_releases import above_at_stopped_node
 
 INITIAL = "initial"
 """Stands for the name of a model, where a swarm is to begin anew."""
@@ -36,7 +35,7 @@ def restored_provenance(
     """
     before = own or chosen
     generation = max(generation_of(model.provenance.age) for model in listing.models)
-    age = restored_age(chosen.age, above_at_stopped_node(generation, before, listing))
+    age = restored_age(chosen.age, next_generation(generation))
     baseline = own.node_state.baseline if own else None
     node_state = replace(
         before.node_state,

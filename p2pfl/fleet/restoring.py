@@ -99,7 +99,7 @@ class Restoring:
         """Add to a checkpoint's description what a later restore must know."""
         if not self.capabilities:  # this node has not followed it, so it would be out of date
             return of_model
-        return self.origins.old_peers.saved_in(replace(of_model, origin=self.origin))
+        return replace(of_model, origin=self.origin)
 
     def before_replacement(self, age: int, cause: Cause) -> None:
         """Look at the model a last time, before weights of this age replace it."""

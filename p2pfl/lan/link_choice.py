@@ -183,9 +183,8 @@ class LinkChoice:
         if await self._round_trip_s(address, probe) == math.inf:  # this one opens the connection
             return math.inf
         probe = replace(probe, rumours=(), statuses=(), revocations=())
-        if self.node.peers.reads_extensions(peer):
-            padding = bytes(max(_PADDING_BYTES - sum(map(len, probe.extensions.values())), 0))
-            probe = replace(probe, extensions={**probe.extensions, _PADDING: padding})
+        padding = bytes(max(_PADDING_BYTES - sum(map(len, probe.extensions.values())), 0))
+        probe = replace(probe, extensions={**probe.extensions, _PADDING: padding})
         times: list[float] = []
         while len(times) < _ROUNDS and sum(times) < _TRAIN_S:
             count = max(int(_QUEUE_S / max(min(times), _QUEUE_S / _AT_ONCE)), 1) if times else 1

@@ -111,8 +111,6 @@ class Member:
             run=max(config.stop.run_number, stored.provenance.run + 1 if stored else 1),
             position=Position(0, steps_of(self.state.age), model),
             adds=adds,
-            can_fall_back=True,
-            averages_edits=True,
         )
         wait_s = 60 * config.stop.wait_minutes
         self.rounds = Rounds(own, self.links.blobs, model_bytes=self.state.x.nbytes, wait_s=wait_s)
@@ -136,13 +134,6 @@ class Member:
         self._let_wait()
         if data is not None:
             self._share_moments(data)
-
-    async def on_edits(self) -> None:
-        """The loop has changes that must be averaged; warn of members that would add theirs."""
-        names = [note.name for note in self._rounds.holders() if note and not note.averages_edits]
-        if names and (text := wording.adding_edits(names)) not in self.progress.warnings:
-            self.progress.warnings.append(text)
-            self._warn(text)
 
     async def finish(self) -> None:
         """The loop takes no more steps."""
@@ -380,7 +371,7 @@ class Member:
         for term, update in zip(terms, updates, strict=True):
             blobs.hold(update.data, term.update.digest)  # a note may have changed meanwhile
         self.state.adopt_age(rounds.own.position.age)
-        is_in_vain = rounds.absences.owing and not rounds.unable_to_fall_back()
+        is_in_vain = rounds.absences.owing and not rounds.unheard()
         if is_in_vain and not (was_owed or own.is_done or rounds.own.is_final):
             self._warn(wording.absent(rounds))
 

@@ -77,10 +77,8 @@ def fallen_back(note: Note, later_id: str) -> str:
 
 def not_fallen_back(rounds: Rounds) -> str:
     """The warning that the sealed model may be spoilt."""
-    unable = _names(rounds, rounds.unable_to_fall_back())
-    why = f", since {unable} cannot sign an earlier one with p2pfl 0.4" if unable else ""
     return (
-        f"the last model is sealed{why}. It may have lost what "
+        "the last model is sealed. It may have lost what "
         f"{_names(rounds, rounds.absences.owing)} knew; `p2pfl export --model shared` gives the "
         "last one that all members trained"
     )
@@ -98,15 +96,6 @@ def too_many(rounds: Rounds, unseated: Sequence[Note]) -> str:
     return (
         f"this run has members={rounds.own.members} without {names}, whose steps do not enter its "
         "model; to train together, start all again with a higher members="
-    )
-
-
-def adding_edits(names: list[str]) -> str:
-    """Warn of members whose release takes every change for a step."""
-    return (
-        "this loop makes changes that must be averaged, such as a clamp, a rollback or the steps "
-        f"of a GAN, but the older p2pfl of {', '.join(names)} adds them up, which may spoil the "
-        "model; upgrade it there, or give all members add_updates=False"
     )
 
 
@@ -168,7 +157,7 @@ def _why_not(rounds: Rounds, peers: PeerTable, node: str) -> str:
     if (indirect := peers.reachability.indirect.get(node)) is not None:
         if not peers.supports(indirect.via, Capability.LOCKSTEP):
             host = peers.peer(indirect.via).name
-            return f"rounds do not pass {host}: it must be a member, or --no-data of 0.4 or later"
+            return f"rounds do not pass {host}: it must be a member, or have --no-data"
     elif peers.supports(node, Capability.LOCKSTEP):
         return ""  # its note is on its way
-    return "no training loop with members=, or an earlier p2pfl"
+    return "no training loop with members="

@@ -105,7 +105,7 @@ class Credit:
             keys = self._of_flows.get(flow, keys)
             put_bounded(self._of_flows, flow, keys, _FLOWS_REMEMBERED)
         found = {TRAINERS_EXTENSION: pack_keys(keys)}
-        if self._run > 1 and self._peers.supports(peer, Capability.TRAINERS_OF_RUN):
+        if self._run > 1:
             found[_RUN_EXTENSION] = b"%d" % self._run
         return found
 
@@ -133,11 +133,8 @@ class Credit:
     def _trainers_in(self, packet: Packet) -> frozenset[str]:
         # A peer that has not heard from this node yet sends none; its next weights will tell.
         told = unpack_keys(packet.extensions.get(TRAINERS_EXTENSION, b""))
-        if packet.capabilities & Capability.TRAINERS_OF_RUN.value:
+        if packet.capabilities & Capability.TRAINERS.value:
             is_of_run = packet.extensions.get(_RUN_EXTENSION, b"1") == b"%d" % self._run
             return told if is_of_run else frozenset()
-        training = frozenset(map(key_of, self._peers.trainers()))
-        if packet.capabilities & Capability.TRAINERS.value:  # 0.5 also tells those of earlier runs
-            return told if self._run == 1 else told & training
-        # An earlier release or a training loop does not tell, so all who train now are credited.
-        return training
+        # A node that does not seal does not tell, so all who train now are credited.
+        return frozenset(map(key_of, self._peers.trainers()))

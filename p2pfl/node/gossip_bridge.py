@@ -39,7 +39,6 @@ class GossipBridge:
             state.rule.batch_norm = None
         state.rule.base.weights = np.empty(0, np.float32)
         self._node.calls.end_cycle()
-        self._node.incompatible.is_in_run_by_epochs = True
         return state.x
 
     # --- guests ----------------------------------------------------------------------------------

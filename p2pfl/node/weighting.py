@@ -53,8 +53,8 @@ def warnings(node: Components) -> Iterator[str]:
     if masses.rules.own is Rule.ROWS and masses.now.dissenters:
         yield (
             f'train.weighting = "rows" does not hold beside {names(node, masses.now.dissenters)}, '
-            'so "linear" is used; every member needs a release after 0.7 and "rows", without '
-            "privacy, robust mode or lockstep"
+            'so "linear" is used; every member needs "rows", without privacy, robust mode or '
+            "lockstep"
         )
     if masses.rule is not Rule.ROWS:
         return

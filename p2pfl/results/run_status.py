@@ -11,7 +11,7 @@ from p2pfl.core.results.provenance import name_of_run
 from p2pfl.core.results.seal import SITES_MAX, Receipt, Seal
 from p2pfl.node.training.stop import limit_s
 from p2pfl.results.rules.phases import TRAINS, Phase
-from p2pfl.results.rules.roster import Roster, is_behind_old_host
+from p2pfl.results.rules.roster import Roster, is_cut_off
 from p2pfl.results.sealer import Sealer
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text, size_text
@@ -239,12 +239,12 @@ def other_run_text(sealer: Sealer) -> str:
 
 
 def _unable(roster: Roster, peers: PeerTable) -> str:
-    cut_off = [node for node in roster.unable if is_behind_old_host(node, peers)]
+    cut_off = [node for node in roster.unable if is_cut_off(node, peers)]
     if cut_off:
         host = peers.peer(peers.reachability.indirect[cut_off[0]].via).name
-        return f". Sealed models do not pass {host}: upgrade p2pfl there"
+        return f". Sealed models do not pass {host}, which does not seal"
     if roster.unable:
-        return f". Not counted: {_names(roster.unable)} (an earlier p2pfl, or a training loop)"
+        return f". Not counted: {_names(roster.unable)} (a training loop, or seal = false)"
     return ""
 
 

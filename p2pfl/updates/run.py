@@ -277,7 +277,7 @@ class PlannedRun(SealedRun):
 
     def keeps_apart(self, peer: str) -> bool:
         """See `Run`; only guests mix, and the hosts through which they come."""
-        is_member = peer in self.company.members or peer in self._node.incompatible.outdated
+        is_member = peer in self.company.members
         return is_member or not self.bridge.is_mixing or super().keeps_apart(peer)
 
     def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:

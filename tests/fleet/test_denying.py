@@ -118,9 +118,9 @@ def test_two_that_deny_each_other_are_both_out_once_the_others_have_heard_both()
     play(story)
 
 
-def test_an_earlier_release_is_named_and_is_sent_nothing_that_it_could_misread(caplog):
+def test_a_member_of_another_mode_is_named_and_is_sent_nothing_that_it_could_misread(caplog):
     async def story(world, a, b, c, d):
-        b.node.rpc.announced &= ~Capability.DENIALS.value
+        b.node.rpc.announced &= ~(Capability.DENIALS | Capability.RETIREMENTS).value
         await asyncio.sleep(1)
         answer = await deny_at(a, "c")
         await asyncio.sleep(1)

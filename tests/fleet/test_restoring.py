@@ -69,7 +69,7 @@ def set_age(host, age):
     host.disk.save(saved, host.disk.newest_layout)
 
 
-def as_release_0_15(host):
+def state_no_origin(host):
     rpc = host.node.rpc
     rpc.weights_riders.remove(host.node.restoring.origins)
     rpc.shuns = rpc.puts_off = lambda _: False
@@ -108,7 +108,7 @@ def test_forgotten_devices_of_a_restored_swarm_do_not_replace_a_new_one(is_old, 
             before = steps(a)
             world.start(forgotten)
             if is_old:
-                as_release_0_15(forgotten)
+                state_no_origin(forgotten)
             await asyncio.sleep(4)
             assert min(steps(a), steps(b), steps(forgotten)) > before
         assert accuracy(a.node.keeper.present()) > 0.85
@@ -172,14 +172,14 @@ def test_the_later_restore_holds_though_its_node_has_missed_earlier_ones():
     play(story)
 
 
-def test_a_restore_at_an_older_release_binds_the_swarm_that_it_has_trained_with():
+def test_a_restore_at_a_node_without_origins_binds_the_swarm_that_it_has_trained_with():
     async def story(world, a, b, c, d):
         await run(world, a, b, c, seconds=10)
         await world.stop(c)
         before = steps(a)
         set_age(c, age_of(1, 1))
         world.start(c)
-        as_release_0_15(c)
+        state_no_origin(c)
         await asyncio.sleep(3)
         assert generations(a, b, c) == [1, 1, 1]
         assert max(steps(a), steps(b)) < before
@@ -272,12 +272,12 @@ def test_a_node_that_restores_while_the_others_are_off_serves_that_model_until_t
     play(story)
 
 
-def test_an_older_member_that_has_followed_a_stranger_does_not_take_the_swarm_along():
+def test_a_member_without_origins_that_has_followed_a_stranger_does_not_take_the_swarm_along():
     async def story(world, a, b, c, d):
         await run(world, d, seconds=1, stop=True)
         set_age(d, age_of(1, 5))
         world.start(b)
-        as_release_0_15(b)
+        state_no_origin(b)
         await run(world, a, seconds=12)
         world.pause(a)
         before = steps(a)

@@ -145,7 +145,7 @@ def test_a_robust_member_keeps_no_other_from_retiring_and_is_named():
 
 
 @pytest.mark.slow
-def test_an_earlier_release_is_named_and_unknown_classes_are_not_guessed():
+def test_a_member_of_another_mode_is_named_and_unknown_classes_are_not_guessed():
     async def story(world, a, b, c, d):
         b.node.rpc.announced &= ~Capability.RETIREMENTS.value
         await world.stop(c)
@@ -197,7 +197,7 @@ def test_a_robust_node_and_a_site_of_a_study_take_no_retirement_from_anybody(key
         await world.stop(c)
         with pytest.raises(ConfigError, match=reason):
             await retire_at(a, "c")
-        b.node.rpc.announced |= Capability.RETIREMENTS.value
+        b.node.rpc.announced |= (Capability.RETIREMENTS | Capability.DENIALS).value
         a.node.decisions.retiring.spreading.enter(Retirement("0" * 8, "x", 1))
         await asyncio.sleep(3)
         return retired(b)

@@ -170,7 +170,7 @@ async def test_malformed_requests_are_refused_and_counted(nodes: Nodes) -> None:
             (post(b"\xff\xff\xff\x7f" + bytes(64)), "header has 2147483647 bytes"),
             (post(sent[:20]), "message ended after 16 bytes of a header"),
             (post(wire.LENGTH.pack(40_000) + bytes(2**17)), "header is not msgpack"),
-            (post(sent[:4] + b"\x95\x01" + sent[6:]), f"version is 1, expected {wire.VERSION}"),
+            (post(sent[:5] + b"\x01" + sent[6:]), f"version is 1, expected {wire.VERSION}"),
             (post(probe), "probe at /v1/exchange"),
             (post(flow), "flow at /v1/exchange"),
             (post(sent[:-4]), f"body has {len(sent) - 4} bytes, expected {len(sent)}"),

@@ -388,15 +388,6 @@ def test_weights_that_are_loaded_too_late_for_that_get_a_warning(loops, caplog):
     assert caplog.text.count("the result has them only roughly") == 2
 
 
-def test_a_member_whose_release_adds_its_edits_is_named(loops, caplog):
-    def as_of_0_7(step, model, swarm):
-        swarm._session.thread.node.lockstep.rounds.state(averages_edits=False)
-
-    editing = loop(EAST, after_step=lambda step, model, swarm: model.ballast.data.add_(1))
-    loops.together(a=editing, b=loop(EAST, after_step=as_of_0_7))
-    assert caplog.text.count("the older p2pfl of b adds them up") == 1
-
-
 def test_a_bound_that_a_hook_of_the_optimizer_keeps_holds_in_the_result(loops):
     def clamping(values):
         weights, _ = values

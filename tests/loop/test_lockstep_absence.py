@@ -3,13 +3,9 @@
 import asyncio
 import re
 
-import msgpack
 import pytest
 import torch
 
-from p2pfl.core.results.seal import pack
-from p2pfl.lockstep import member
-from p2pfl.lockstep.rules.notes import Note, Position, unpack_note
 from p2pfl.sim.threads import sleep
 from tests.loop.lockstep import RATE, assert_one_model, loop, until_round
 from tests.loop.test_lockstep import EAST, NORTH, Slope
@@ -98,19 +94,3 @@ def test_a_member_that_gave_nothing_signs_but_is_not_credited(loops):
     assert outcomes[0].signers == ["a", "b"]
     assert list(outcomes[0].swarm.provenance.contributors.values()) == ["a"]
     assert outcomes[0].seal.shortfall == "b signed it, but had not trained it"
-
-
-def test_with_a_member_that_cannot_fall_back_all_seal_the_last_model(loops, caplog, monkeypatch):
-    def note(**fields):
-        return Note(**fields | {"can_fall_back": fields["name"] != "b"})
-
-    monkeypatch.setattr(member, "Note", note)
-    outcomes = loops.together(**stopping_after(10))
-    assert_one_model(outcomes)
-    assert outcomes[0].model.w.tolist() == pytest.approx([50 * RATE] * 2)
-    assert "since b cannot sign an earlier one with p2pfl 0.4. It may have lost" in caplog.text
-
-
-def test_a_note_of_release_0_4_lacks_the_last_fields():
-    note = Note("ab" * 8, "a", 1, 1, 2, 9, 0, 0, "SGD", b"", 1, Position(0, 0, bytes(32)))
-    assert unpack_note(msgpack.packb(msgpack.unpackb(pack(note))[:-2])) == note

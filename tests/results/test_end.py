@@ -124,7 +124,7 @@ def test_sites_that_stop_one_after_another_without_members_have_one_result(tmp_p
 
 
 @pytest.mark.slow
-def test_a_node_of_an_earlier_release_mixes_is_named_and_does_not_count(tmp_path):
+def test_a_node_that_does_not_seal_mixes_is_named_and_does_not_count(tmp_path):
     run = Run(tmp_path, SLOW_STEP_S)
     east, north = run.add_sites(2, members=3)
     old = run.site("old", 2, seal=False)
@@ -143,14 +143,14 @@ def test_a_node_of_an_earlier_release_mixes_is_named_and_does_not_count(tmp_path
 
 
 @pytest.mark.slow
-def test_behind_a_host_of_an_earlier_release_sites_say_that_it_must_be_upgraded(tmp_path):
+def test_behind_a_host_that_does_not_seal_sites_say_so(tmp_path):
     run = Run(tmp_path, members=2)
     east, north = run.add_sites(2, behind_nat=True)
     host = run.add("gate", seal=False)
 
     async def script():
         run.start()
-        await until(lambda: run_of(east)["text"].endswith("pass gate: upgrade p2pfl there"))
+        await until(lambda: run_of(east)["text"].endswith("pass gate, which does not seal"))
         assert not east.node.peers.supports(host.disk.node, Capability.SEALS)
         assert stored_seal(north) is None
 

@@ -67,7 +67,7 @@ def test_thin_updates_end_them_for_good_and_without_a_warning():
     member = Member()
     assert member.train(10) == member.train(1, carried=0.1) == 2
     assert member.train(10, carried=0.3) == member.train(10) == 0
-    assert not Remedies(member.remedies.for_0_13).applies(Remedies.COMMON_STEPS)
+    assert not member.remedies.applies(Remedies.COMMON_STEPS)
     assert not member.remedies.kept
     assert not member.warnings
 

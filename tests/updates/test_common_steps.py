@@ -6,8 +6,6 @@ from functools import partial
 import numpy as np
 import pytest
 
-from p2pfl.updates.replication import links
-from p2pfl.updates.rules.model.records import pack
 from tests.loop.epochs import add_host
 from tests.loop.programs import Loops, join
 
@@ -80,13 +78,6 @@ def test_one_members_key_forbids_them_for_all_and_the_others_are_told(capfd):
     assert ANNOUNCEMENT not in capfd.readouterr().err
     assert not a[2]
     assert "another member has train.common_steps = false" in b[2][0]
-
-
-def test_beside_a_node_that_sends_no_flags_they_give_way_to_a_warning(capfd, monkeypatch):
-    monkeypatch.setattr(links, "pack", lambda message: pack(message[:-2]))  # as release 0.12
-    a, _ = Loops().together(a=partial(pull, "a", 1), b=partial(pull, "b", -1))
-    assert ANNOUNCEMENT not in capfd.readouterr().err
-    assert "a node of release 0.12" in a[2][0]
 
 
 def test_a_member_alone_keeps_the_bits_of_its_plain_script():

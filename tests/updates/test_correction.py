@@ -5,9 +5,6 @@ import copy
 
 import pytest
 
-from p2pfl.updates.replication import links
-from p2pfl.updates.rules.local.norm_correction import NormCorrection
-from p2pfl.updates.rules.model.records import pack
 from p2pfl.updates.rules.plan.remedies import Remedies
 from tests.loop.epochs import add_host
 from tests.loop.programs import Loops, join
@@ -84,18 +81,6 @@ def test_a_column_that_is_constant_at_each_site_is_saved_with_its_pooled_statist
     Loops(signs=True).together(a=a, b=b)
     assert [a.means[-1], *a.met, *b.met] == pytest.approx([-1, -1, 1], abs=0.02)
     assert a.model.running_var.item() == pytest.approx(1, abs=0.02)
-    assert not any("release 0.14" in one for one in a.warnings)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("levels, count", [((-1, 1), 1), ((2019, 2021), 1), ((1, 1), 0)])
-def test_a_constant_column_at_release_0_14_gets_a_warning(levels, count, monkeypatch):
-    record = NormCorrection.record_own
-    monkeypatch.setattr(NormCorrection, "record_own", lambda *a: record(*a)._replace(means=b""))
-    a, b = Site("a", 0, epochs=1), Site("b", 0, epochs=1)
-    a.x[:], b.x[:] = levels
-    Loops().together(a=a, b=b)
-    assert sum("release 0.14" in one for one in a.warnings) == count
 
 
 @pytest.mark.slow
@@ -156,24 +141,9 @@ def test_one_members_key_forbids_it_for_all():
     assert any("another member has train.freeze_batchnorm = false" in one for one in b.warnings)
 
 
-@pytest.mark.slow
-def test_beside_release_0_13_nobody_corrects_and_its_freezing_is_refused(monkeypatch):
-    flags = []
-
-    def as_0_13(message):
-        flags.append(Remedies(message.remedies))
-        return pack(message[:-1])
-
-    monkeypatch.setattr(links, "pack", as_0_13)
-    a, b = Loops().together(a=Site("a", 0, epochs=1), b=Site("b", 8, epochs=1))
-    assert max(map(abs, a.means + b.means)) < 0.001
-    assert any(Remedies.NO_FREEZE_BATCHNORM in one for one in flags)
-    assert any("release 0.13 or earlier" in one for one in a.warnings)
-
-
-def test_a_checkpoint_keeps_that_refusal_and_no_request_that_was_refused():
+def test_a_checkpoint_keeps_no_request_that_was_refused():
     refused = Remedies.FREEZE_BATCHNORM | Remedies.NO_FREEZE_BATCHNORM
-    assert (refused.kept, (refused | Remedies.BEFORE_0_14).kept) == (0, 8)
+    assert refused.kept == 0
 
 
 @pytest.mark.slow

@@ -66,27 +66,19 @@ def test_a_model_beyond_the_largest_is_refused(monkeypatch):
     Loops().together(a=lambda: refused("a", ConfigError, "5 shared values, but .* most 4; freeze"))
 
 
-@pytest.mark.parametrize(
-    ("release", "its"),
-    [("0.10", Capability.SPARSE_UPDATES), ("0.11", Capability.UPDATES_WITH_ALL_ROWS)],
-)
-def test_a_member_of_an_earlier_release_is_refused_with_a_sentence(
-    release, its, monkeypatch, caplog
-):
-    packet, both = Rpc.packet, Capability.UPDATES | its
+def test_a_member_of_an_earlier_release_is_refused_with_a_sentence(monkeypatch, caplog):
+    packet = Rpc.packet
 
     def as_of_then(self, *arguments, **options):
         made = packet(self, *arguments, **options)
-        is_old = made.name == "b" and made.capabilities & Capability.UPDATES
-        return replace(made, capabilities=made.capabilities ^ both.value) if is_old else made
+        return replace(made, capabilities=Capability.UPDATES.value) if made.name == "b" else made
 
     monkeypatch.setattr(Rpc, "packet", as_of_then)
     Loops().together(
         a=lambda: refused("a", RunError, "b cannot take part with an older p2pfl"),
         b=lambda: refused("b", RunError, "has not begun"),
     )
-    assert f"runs p2pfl {release}, and so cannot take part" in caplog.text
-    assert f"needs a p2pfl after {release}, so upgrade here" in caplog.text
+    assert "it runs p2pfl 0.15 or earlier, and must be upgraded" in caplog.text
 
 
 @pytest.mark.slow

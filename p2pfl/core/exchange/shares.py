@@ -28,7 +28,7 @@ class Rule(StrEnum):
     """It applies its updates in full, but tells its count, as with `train.momentum = 0`."""
     LOCKSTEP = "lockstep"
     UNKNOWN = "unknown"
-    """Releases up to 0.7 state no rule."""
+    """It has not stated its rule yet, or one of a later release."""
 
     @classmethod
     def _missing_(cls, value: object) -> Rule:

@@ -25,8 +25,8 @@ class Meeting(NamedTuple):
         usual_staleness: the round trip to that peer, in cycles.
         own_age, peer_age: the local steps in each model.
         own_samples, peer_samples: the training samples of each; 0 for a node that does not tell.
-        own_degree, peer_degree: the neighbours of each. A peer of release 0.5 or earlier does not
-            tell, and is taken to have as many as this node.
+        own_degree, peer_degree: the neighbours of each. A peer that does not tell
+            is taken to have as many as this node.
         config: the responder's table `[gossip]`.
     """
 

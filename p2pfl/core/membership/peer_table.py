@@ -28,7 +28,6 @@ from p2pfl.core.wire.messages import Packet
 
 _UNHEARD = Claim(has_data=True, samples=0, budget_left=None)
 _NO_DATA = Capability.NO_DATA.value
-_EXTENSIONS = Capability.EXTENSIONS.value
 
 
 class Peer(NamedTuple):
@@ -51,7 +50,6 @@ class _Heard:
 
     capabilities: int
     claim: Claim
-    reads_extensions: bool = False
     has_addressed: bool = False
 
 
@@ -236,11 +234,6 @@ class PeerTable:
         heard = self._heard.get(peer)
         return heard.has_addressed if heard else peer in self.reachability.indirect
 
-    def reads_extensions(self, peer: str) -> bool:
-        """Whether extensions may be sent to a peer."""
-        heard = self._heard.get(peer)
-        return heard is not None and heard.reads_extensions
-
     # --- input -----------------------------------------------------------------------------------
 
     def on_packet(self, packet: Packet, now: float) -> None:
@@ -257,7 +250,6 @@ class PeerTable:
         if heard is None or heard.claim != claim or heard.capabilities != capabilities:
             self._trainers = None
             heard = _Heard(capabilities, Claim(*claim))
-        heard.reads_extensions = bool(capabilities & _EXTENSIONS)
         heard.has_addressed |= bool(packet.recipient)
         put_bounded(self._heard, peer, heard, self._limit, self._members.kept)
         if packet.is_metered:
@@ -272,14 +264,3 @@ class PeerTable:
         put_bounded(
             self.last_addresses, reply.sender, reply.address, self._limit, self._members.kept
         )
-
-    def on_unanswered(self, request: Packet) -> None:
-        """A request got no reply.
-
-        If it had extensions, the peer gets none until it is heard again: it may run an older
-        release now.
-        """
-        if request.recipient:
-            self.reachability.on_failure(request.recipient)
-        if request.extensions and (heard := self._heard.get(request.recipient)):
-            heard.reads_extensions = False

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
-from p2pfl.core.generations import GENERATION_MAX, generation_of, steps_of
+from p2pfl.core.generations import GENERATION_MAX, generation_of, next_generation, steps_of
 from p2pfl.errors import WireError
 
 FOUNDERS_MAX = 8
@@ -117,12 +117,12 @@ def relation(ours: Origin, theirs: Origin) -> Relation:
     return Relation.LATER if their_version > own_version else Relation.EARLIER
 
 
-def generation_beside(age: int, theirs: int, found: Relation, above: int) -> int:
+def generation_beside(age: int, theirs: int, found: Relation) -> int:
     """Return the generation that a model of this age needs beside a peer's of generation `theirs`.
 
     A model that no restore has put behind takes the peer's generation, so that their steps decide
-    as if there had been no restore. One that a restore has put ahead goes `above` it. All releases
-    then do the right thing by the ages alone.
+    as if there had been no restore. One that a restore has put ahead goes above it. The ages alone
+    then tell which model wins.
     """
     own = generation_of(age)
     if not steps_of(age):  # it has nothing to lose, and an age of 0 marks it as untrained
@@ -130,7 +130,7 @@ def generation_beside(age: int, theirs: int, found: Relation, above: int) -> int
     if theirs > GENERATION_MAX:  # no step could be counted there
         return own
     if found is Relation.EARLIER and theirs >= own:
-        return above
+        return next_generation(theirs)
     if found in (Relation.STRANGER, Relation.SAME):
         return max(own, theirs)
     return own

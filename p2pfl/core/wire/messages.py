@@ -33,6 +33,7 @@ from typing import Annotated, TypeAlias
 
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.parameters.parts import UNITS_MAX
+from p2pfl.core.wire.capabilities import ALL
 from p2pfl.core.wire.fields import (
     ADDED,
     address,
@@ -617,7 +618,7 @@ class Packet:
     digests: Annotated[tuple[SignedDigest, ...], many(parsed(SignedDigest), 16)] = ()
     revocations: Annotated[tuple[Revocation, ...], many(parsed(Revocation), 16)] = ()
     statuses: tuple[NodeStatus, ...] = ()
-    capabilities: int = 0
+    capabilities: int = ALL
     extensions: Mapping[str, bytes] = field(default_factory=dict, hash=False)
 
 

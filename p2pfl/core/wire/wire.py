@@ -7,8 +7,8 @@ size and part (or nil), and optionally piggybacked node statuses and a map of ex
 payload is the raw bytes of `Encoded`, which transports receive into a buffer and send from views,
 without copying.
 
-Further parts and fields are ignored, so that later releases can add some. Release 0.2 refuses them,
-but skips the status of a node that is no member: capabilities are sent as the status of `_NOBODY`.
+Further parts and fields are ignored, so that later releases can add some. The sender's capabilities
+travel as the status of `_NOBODY`.
 
 Any input yields a `Packet` or a `WireError` that states what was expected. Every length is checked
 before use. Fields and their validators come from the dataclasses in `messages.py`.
@@ -275,6 +275,7 @@ def decode_header(packed: bytes) -> Head:
     elif shape is not None:
         raise WireError(f"{kind} has a payload, expected none")
     envelope = record("packet", packet, _PACKET)
+    envelope["capabilities"] = 0
     if optional:
         statuses = _STATUSES("packet.statuses", optional[0])
         if statuses and statuses[-1].node == _NOBODY:

@@ -136,6 +136,8 @@ other key | info | peer | {who} is of a swarm with another key ({theirs})
     → if it should learn with this one, give both devices the same key: `p2pfl key show`
 other version | wrong | peer | {who}: {why}
     → install the same version of p2pfl on both devices
+outdated | wrong | peer | {who} is left out: {why}
+    → install the newer p2pfl there, and restart that node
 other model | wrong | peer | {who}: {why}
     → give both nodes the same TASK, its model must be equal
 answers | ok | {topic} | {who} answers at {where}
@@ -302,6 +304,9 @@ async def diagnose(
         version = version or local[0].version
     near = await peer_findings(others, swarm, layout, version, seconds, credentials, ours)
     far = await site_findings(peers, credentials, ours, [peer.node for peer in listening.result()])
+    if ours is not None:
+        asked = {*peers, *(address for peer in others for address in peer.addresses)}
+        far += _findings(site_diagnostics.outdated_callers(ours, asked))
     if any(finding.topic != "proxy" for finding in far):
         near = [finding for finding in near if finding != _finding("nobody", seconds=seconds)]
     findings += near + far
@@ -512,6 +517,8 @@ async def peer_findings(
             is_version = version is not None and peer.version != version
             check = "other version" if is_version else "other model"
             findings.append(_finding(check, who=who, why=mismatch))
+        elif answer := next((a for a in replies if a.status and a.text("node") == peer.node), None):
+            findings += _findings(site_diagnostics.release_checks(answer))
         findings.append(reachability_finding(peer, replies, "peer"))
     local_findings = [] if ours is None else own_findings(ours, replies)
     if not others and not local_findings:

@@ -6,10 +6,11 @@ Each check names entries of `diagnostics.FINDINGS`, with the values that their t
 from __future__ import annotations
 
 import platform
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, TypeAlias
 
+from p2pfl.core.wire import releases
 from p2pfl.errors import ConfigError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials
@@ -80,14 +81,40 @@ def member_checks(ours: StatusReply, nearby: Sequence[str | None]) -> Iterator[C
 
 def silent_peers(ours: StatusReply | None) -> list[str]:
     """The addresses that this device's node was given, and has not reached."""
-    left_out = ours.status.get("incompatible") if ours is not None else None
-    found = left_out.items() if isinstance(left_out, dict) else ()
     addresses = []
-    for address, why in found:
+    for address, why in _left_out(ours).items():
         with suppress(ConfigError):
-            if str(why).startswith(GIVEN_AS_PEER):
+            if why.startswith(GIVEN_AS_PEER):
                 addresses.append(join(*parse(address)))
     return addresses
+
+
+def release_checks(reply: StatusReply) -> Iterator[Check]:
+    """Report a node whose status shows a release that is too old."""
+    release = releases.release_in(reply.status.get("version"))
+    if releases.is_outdated(release):
+        yield "outdated", {"who": _label(reply), "why": releases.upgrade_text(release)}
+
+
+def outdated_callers(ours: StatusReply, asked: Collection[str]) -> Iterator[Check]:
+    """Report the outdated nodes that only this device's node knows, such as those behind a NAT.
+
+    Args:
+        asked: the addresses that have findings of their own.
+    """
+    for address, why in _left_out(ours).items():
+        if why.endswith(releases.MUST_UPGRADE) and address not in asked:
+            yield "outdated", {"who": f"the node at {address}", "why": why}
+
+
+def _left_out(ours: StatusReply | None) -> dict[str, str]:
+    """Why this device's node does not mix with a peer, by address."""
+    found = ours.status.get("incompatible") if ours is not None else None
+    return {at: str(why) for at, why in found.items()} if isinstance(found, dict) else {}
+
+
+def _label(reply: StatusReply) -> str:
+    return f"'{reply.text('name')}' (node {str(reply.text('node'))[:8]})"
 
 
 async def peer_checks(
@@ -106,9 +133,9 @@ async def peer_checks(
     for reply in replies:
         facts = {"topic": "peer", "why": reply, "port": parse(reply.address)[1]}
         if reply.outcome == "node":
-            who = f"'{reply.text('name')}' (node {str(reply.text('node'))[:8]})"
             check = "late" if reply.is_late else "answers"
-            checks.append((check, {"topic": "peer", "who": who, "where": reply.address}))
+            checks.append((check, {"topic": "peer", "who": _label(reply), "where": reply.address}))
+            checks += release_checks(reply)
         elif has_joined and reply.outcome != "denied":
             checks.append(("spare", facts))
         else:

@@ -19,7 +19,7 @@ from p2pfl.core.results.seal import (
     pack,
     unpacker,
 )
-from p2pfl.core.wire.fields import ADDED, count_to, flag, many, optional, packed, parsed, raw
+from p2pfl.core.wire.fields import count_to, flag, many, optional, packed, parsed, raw
 from p2pfl.core.wire.messages import NOTES_MAX, Age, Count, NodeId, NoteVersion, Real, SignedNote
 from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
@@ -112,10 +112,8 @@ class Note:
         is_sealed: it has stored a seal.
         has_left: it has no more to give, and has not stayed for the seal.
         adds: updates are added, not averaged; that must agree too.
-        can_fall_back: it follows the others to an earlier model at the end; release 0.4 does not.
         fallback_round: the run is over, and `position` has the model of this round again; else 0.
-        averages_edits: it shortens what is no step (`loop/lockstep/round_steps.py`);
-            up to 0.7, none does.
+        can_fall_back, averages_edits: always true; only 0.17 reads them.
     """
 
     node: NodeId
@@ -139,9 +137,9 @@ class Note:
     is_sealed: Annotated[bool, flag] = False
     has_left: Annotated[bool, flag] = False
     adds: Annotated[bool, flag] = True
-    can_fall_back: Annotated[bool, flag, ADDED] = False
-    fallback_round: Annotated[int, count_to(53), ADDED] = 0
-    averages_edits: Annotated[bool, flag, ADDED] = False
+    can_fall_back: Annotated[bool, flag] = True
+    fallback_round: Annotated[int, count_to(53)] = 0
+    averages_edits: Annotated[bool, flag] = True
 
     @property
     def version(self) -> int:

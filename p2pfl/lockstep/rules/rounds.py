@@ -291,13 +291,10 @@ class Rounds:
             position = replace(self.own.position, missed=(0,) * len(notes))
             self.state(plan=make_plan(notes), position=position)
 
-    def unable_to_fall_back(self) -> list[int]:
-        """The seats that will sign, and would stay with the last model whatever the others do."""
-        return [
-            seat
-            for seat, note in enumerate(self.holders())
-            if not self.is_excused(seat, note) and not (note and note.can_fall_back)
-        ]
+    def unheard(self) -> list[int]:
+        """The seats that are waited for, and whose note has not arrived."""
+        holders = enumerate(self.holders())
+        return [seat for seat, note in holders if note is None and not self.is_excused(seat, None)]
 
     def _fall_back(self) -> Take | None:
         """Take the earlier model; the terms stay, so that those behind can still follow."""
@@ -305,7 +302,7 @@ class Rounds:
         if before is None or not (own.is_final and self.absences.owing):
             return None
         is_settled = any(note and self.is_level(note) and note.is_sealed for note in self.holders())
-        if is_settled or self.unable_to_fall_back():
+        if is_settled or self.unheard():
             return None
         position = replace(own.position, age=before.age, model=before.model, steps_apart=0)
         return Take(replace(own, position=position, fallback_round=before.round))

@@ -430,8 +430,6 @@ class LockstepLoop(Loop):
         start = self._thread.state.x if self._start is None else self._start
         edited = self._round.edited()
         shares = self._round.shares(edited | self._remainder.places.keys())
-        if shares and self._share.add_updates:
-            self._thread.call(self._member.on_edits)
         try:
             data = coding.encode(self._weights.layout, self._weights.flat_views(), start, shares)
             self._learner.after_round()

@@ -24,7 +24,6 @@ import numpy as np
 from p2pfl.core.membership.directory import EXTENSION, MAX_ENTRIES, Directory, Entry
 from p2pfl.core.membership.failure_detector import URGENT_PROBES
 from p2pfl.core.membership.members import ALIVE, DEAD
-from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Rumour
 from p2pfl.errors import WireError
 from p2pfl.node.exchange.partners import Partners
@@ -212,7 +211,7 @@ class Overlay:
         able = [
             (node, address)
             for node, address in (peers.last_addresses | met).items()
-            if node not in avoided and peers.supports(node, Capability.DIRECTORY)
+            if node not in avoided and peers.was_heard(node)
         ]
         if able and rpc.throttle.may_contact("directory"):
             peer, address = able[self.rng.integers(len(able))]

@@ -184,6 +184,8 @@ class Responder:
             return Refused(Reason.RATE, f"more than {most:g} requests a second")
         if packet.recipient not in ("", self.me):
             return Refused(Reason.RECIPIENT, "this address belongs to another node")
+        if outdated := self.incompatible.refuse_outdated(packet):
+            return outdated
         other = mismatch(self.config.swarm, self.layout.digest, packet.swarm, packet.layout)
         if other is not None:
             self.incompatible.mark(packet.address, other, packet.swarm)
@@ -193,8 +195,6 @@ class Responder:
                 self.uploads.on_other_layout(packet)
                 return replace(other, description=self.incompatible.description)
             return other
-        if outdated := self.incompatible.refuse_outdated(packet):
-            return outdated
         earlier = self.state.refuse(sender, packet.incarnation, packet.floor)
         if earlier is not None:
             return earlier

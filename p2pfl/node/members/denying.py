@@ -1,8 +1,6 @@
 """Shuts a member out of the whole swarm or lets it in again, and spreads that (`spreading.py`).
 
-A denial is a record like a retirement, but only an operator or a full table ends it. It has an
-extension and a capability of its own, since release 0.15 would take it for a retirement that a live
-member ends.
+A denial is a record like a retirement, but only an operator or a full table ends it.
 
 A node refuses a denied member as it does one of `--deny`. So that member does not learn the record,
 and its own decisions reach nobody until it is let in again. A denial holds whoever has made it:
@@ -80,8 +78,8 @@ class Denying:
         if denied := self._record.denied():
             put_bounded(self._warned_of, packet.sender, None, self._node.config.limits.max_peers)
             log.warning(
-                "%s follows no denials, as with an earlier p2pfl, so it may still mix with %s; "
-                "upgrade it, or restart it with --deny",
+                "%s follows no denials in its mode, so it may still mix with %s; "
+                "restart it with --deny",
                 one_line(packet.name),
                 list_text([_named(one) for one in denied.values()]),
             )

@@ -13,12 +13,12 @@ _SPREAD_S, _POLL_S = 10.0, 0.1
 
 Reach: TypeAlias = dict[str, list[str]]
 """The names of the present members. The "told" have the decision, and the "pending" not yet. The
-"unable" run an earlier release, or are reached only through a node that does. "indirect" ones
+"unable" are in another mode, or are reached only through a node that is. "indirect" ones
 cannot be asked from here."""
 
 
 def reach(node: Owner, has_it: Callable[[str], bool], needed: Capability | None) -> Reach:
-    """Sort the members by what is known here; `needed` is None if every release can follow."""
+    """Sort the members by what is known here; `needed` is None if every mode can follow."""
     peers = node.peers
     found: Reach = {"told": [], "pending": [], "unable": [], "indirect": []}
     for member in sorted(set(peers.present()) - {node.id}):

@@ -25,7 +25,7 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Body, Holding, Packet, Probe, Reason, Sync, Synced
+from p2pfl.core.wire.messages import Body, Holding, Packet, Reason, Sync, Synced
 from p2pfl.errors import WireError
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
@@ -83,8 +83,6 @@ class DocumentGossip:
     announcements: dict[str, tuple[int, float]] = field(default_factory=dict)
     _contacted: set[str] = field(default_factory=set)
     _syncing: set[str] = field(default_factory=set)
-    _can_sync: dict[str, bool] = field(default_factory=dict)
-    """Address of a peer with another layout -> whether it announced the capability."""
     _changes_of_hosts: dict[str, bytes] = field(default_factory=dict)
     _failures: dict[str, int] = field(default_factory=dict)
     _activated: asyncio.Event = field(default_factory=asyncio.Event)
@@ -261,11 +259,8 @@ class DocumentGossip:
     def _peers(self) -> dict[str, str | None]:
         """Peers of another layout, and live members that this node has reached before."""
         others = self.incompatible.others
-        self._can_sync = {at: can for at, can in self._can_sync.items() if at in others}
         peers: dict[str, str | None] = {
-            address: None
-            for address, other in others.items()
-            if other.reason is Reason.LAYOUT and self._can_sync.get(address, True)
+            address: None for address, other in others.items() if other.reason is Reason.LAYOUT
         }
         for member in self.members.alive():
             address = self.peers.last_addresses.get(member)
@@ -276,14 +271,11 @@ class DocumentGossip:
     async def _sync(self, address: str, member: str | None, pause_s: float = _PAUSE_S) -> None:
         """Exchange pieces with one peer until neither has any for the other."""
         try:
-            if member is None and not await self._ask_for_capability(address):
-                return
             request = Sync(self.store.digest())
             before = None
             for _ in range(_REQUESTS_MAX):
                 packet = await self._request(address, request, member)
                 if packet is None or not isinstance(reply := packet.body, Synced):
-                    self._can_sync.pop(address, None)
                     return
                 theirs = self._receive(packet.sender, reply)
                 if reply.digest == self.store.digest():
@@ -296,13 +288,7 @@ class DocumentGossip:
         finally:
             self._syncing.discard(address)
 
-    async def _ask_for_capability(self, address: str) -> bool:
-        """Whether a peer of another layout can sync; even its refusal of a probe says so."""
-        if address not in self._can_sync and (reply := await self._request(address, Probe(), None)):
-            self._can_sync[address] = bool(reply.capabilities & Capability.DOCUMENTS)
-        return self._can_sync.get(address, False)
-
-    async def _request(self, address: str, body: Sync | Probe, member: str | None) -> Packet | None:
+    async def _request(self, address: str, body: Sync, member: str | None) -> Packet | None:
         packet = self.rpc.packet(body, to=member)
         failures = self._failures.get(address, 0) if member else len(_TIMEOUTS_S)
         timeout_s = _TIMEOUTS_S[min(failures, len(_TIMEOUTS_S) - 1)]

@@ -11,13 +11,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from difflib import SequenceMatcher
 from functools import cached_property
+from typing import NamedTuple
 
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.parameters import Layout
-from p2pfl.core.wire import VERSION
-from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire import VERSION, releases
 from p2pfl.core.wire.messages import NO_MODEL, Packet, Reason, Refused, mismatch
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Clock, PeerAnnouncement
@@ -30,6 +30,7 @@ ALONE_S = 20.0
 
 _SWARMS_SHOWN = 3
 _TYPO_LIKENESS = 0.8
+_UPGRADE_THERE = "install the newer p2pfl there, and restart that node"
 
 FIXES: Mapping[Reason, str] = {
     Reason.CLOCK: "`timedatectl set-ntp true` sets a clock",
@@ -62,6 +63,15 @@ class IncompatiblePeer:
     fix: str = ""
 
 
+class Outdated(NamedTuple):
+    """A start of a peer whose release is too old to mix with this one."""
+
+    incarnation: int
+    name: str
+    address: str
+    release: str
+
+
 @dataclass(kw_only=True)
 class Incompatible:
     """The list of incompatible peers, and the warnings derived from it.
@@ -78,9 +88,7 @@ class Incompatible:
         is_superseded: a peer refuses this node, since it knows a later start of it.
         undescribed: addresses of peers with another model, which are yet to be asked for it.
         expects_other_layouts: the nodes are agreeing on a model, so another one is no mistake.
-        is_in_run_by_epochs: this node is a member or a host of one.
-        may_host: it would be the host of such a run.
-        outdated: names by id, of the peers that are in such a run of an earlier release.
+        outdated: the peers that must be upgraded, by id.
     """
 
     me: str
@@ -99,9 +107,7 @@ class Incompatible:
     is_superseded: bool = False
     undescribed: dict[str, None] = field(default_factory=dict)
     expects_other_layouts: bool = False
-    is_in_run_by_epochs: bool = False
-    may_host: bool = False
-    outdated: dict[str, str] = field(default_factory=dict)
+    outdated: dict[str, Outdated] = field(default_factory=dict)
 
     @cached_property
     def description(self) -> bytes:
@@ -155,29 +161,28 @@ class Incompatible:
         self.recorder.notice("incompatible", text, address)
 
     def refuse_outdated(self, packet: Packet) -> Refused | None:
-        """Refuse a member of an older run by epochs, which would end ours with its model."""
-        may_refuse = self.is_in_run_by_epochs or self.may_host
-        if not (may_refuse and (release := self._outdated_release(packet.capabilities))):
-            self.outdated.pop(packet.sender, None)
-            return None
-        if packet.sender not in self.outdated:
-            put_bounded(self.outdated, packet.sender, printable(packet.name), self.limit)
-            log.warning(
-                "%s runs p2pfl %s, and so cannot take part in this run by epochs; upgrade it",
-                named(packet.name, packet.address),
-                release,
-            )
-        # of all reasons, they warn at once only of this one
-        return Refused(
-            Reason.LAYOUT, f"its run by epochs needs a p2pfl after {release}, so upgrade here"
-        )
+        """Refuse a peer of our swarm whose release is too old, and warn once for each start.
 
-    def _outdated_release(self, capabilities: int) -> str:
-        if capabilities & Capability.SPARSE_UPDATES.value:
-            return "" if capabilities & Capability.NO_DATA.value else "0.10"
-        if capabilities & Capability.UPDATES_WITH_ALL_ROWS.value:
-            return "" if capabilities & Capability.NO_DATA.value else "0.11"
-        return "0.9" if self.is_in_run_by_epochs and capabilities & Capability.PLANS.value else ""
+        Not every packet tells its sender's release, so what one has told holds for that start.
+        """
+        if packet.swarm != self.swarm:
+            return None
+        known, release = self.outdated.get(packet.sender), releases.release_of(packet)
+        if release is None and known is not None and known.incarnation == packet.incarnation:
+            release = known.release
+        if release is None or not releases.is_outdated(release):
+            if known is not None:
+                self.unmark((self.outdated.pop(packet.sender).address,))
+            return None
+        peer = Outdated(packet.incarnation, printable(packet.name), packet.address, release)
+        put_bounded(self.outdated, packet.sender, peer, self.limit)
+        text = releases.upgrade_text(release)
+        other = IncompatiblePeer(Reason.VERSION, text, name=peer.name, fix=_UPGRADE_THERE)
+        put_bounded(self.others, peer.address, other, self.limit)
+        if known is None or known.incarnation != peer.incarnation:
+            log.warning("%s is left out: %s", named(peer.name, peer.address), text)
+            self.recorder.notice("incompatible", text, peer.address)
+        return Refused(Reason.VERSION, f"p2pfl on this device {releases.MUST_UPGRADE}")
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Remove these addresses from the list."""

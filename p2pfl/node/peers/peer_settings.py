@@ -1,9 +1,9 @@
 """Compares the model's settings with those of each peer, and keeps differing models apart.
 
-Settings ride on exchanges and probes to a peer that reads extensions, and on a probe's answer, for
+Settings ride on exchanges and probes to a peer that has been heard, and on a probe's answer, for
 a peer behind a NAT. A peer whose settings differ stays a member, but no weights go to it or from
 it. A member without data has the settings of those that train, so that differing models do not mix
-through it either. A node of release 0.2 is not compared.
+through it either.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from p2pfl.config import NodeConfig
@@ -156,8 +156,8 @@ class Rpc:
         me, incarnation: of this node.
         status: the status gossip; None if it is disabled.
         riders: components that are built later, and have an extension of their own.
-        weights_riders: those that describe a packet's weights. They ride even after an unanswered
-            request, and are read first, since an origin may change the age of the node's model.
+        weights_riders: those that describe a packet's weights. They ride even to a peer that has
+            not been heard, and are read first, since an origin may change the model's age.
         on_outcome: takes the peer, the role and the outcome of each finished exchange.
         shuns: returns whether the node must not take a member's model.
         puts_off: returns whether an exchange whose riders were read must be repeated later.
@@ -227,8 +227,8 @@ class Rpc:
     ) -> Packet:
         """Wrap `body` in a packet for member `to`, or for an unknown node if None.
 
-        The extensions are left out unless `to` is known to read them. `request` is the packet that
-        `body` answers.
+        The extensions are left out until `to` has been heard. `request` is the packet that `body`
+        answers.
         """
         extensions = self._extensions(body, to, extensions, request) if to else {}
         opened, trust = self.state.open_exchanges, self.trust
@@ -278,7 +278,7 @@ class Rpc:
         self, body: Body, to: str, given: Mapping[str, bytes] | None, request: Packet | None
     ) -> dict[str, bytes]:
         found: dict[str, bytes] = {}
-        if self.peers.reads_extensions(to):
+        if self.peers.was_heard(to):
             found |= self.peers.reachability.extensions_for(to)
             found |= self.state.rule.extensions(body, request, self.clock())
             if isinstance(body, _WITH_SETTINGS):
@@ -295,11 +295,10 @@ class Rpc:
                 found |= given
             for rider in self.riders:
                 found |= rider.extensions_for(to, body, request)
-        # also after an unanswered request, since weights must never arrive without these
+        # also before the peer is heard, since weights must never arrive without these
         if isinstance(body, Flow):
             found |= pack_ratio(body.mass_ratio)
-        has_time = self._tells_time and isinstance(body, _WITH_TIME)
-        if has_time and self.peers.supports(to, Capability.ABSENCES):
+        if self._tells_time and isinstance(body, _WITH_TIME) and self.peers.was_heard(to):
             found |= self.state.staleness.time.extensions(to, self.state.age, self.clock())
         for rider in self.weights_riders:
             found |= rider.extensions_for(to, body, request)
@@ -455,6 +454,7 @@ class Rpc:
                 reply.sender == expected
                 and self._fault_of(packet.body, reply.body) is None
                 and not self.trust.is_banned(reply.sender)
+                and not self.incompatible.refuse_outdated(reply)
             )
             return begin(reply) if is_valid else None
 
@@ -497,7 +497,8 @@ class Rpc:
             most = 2 * self.config.limits.max_peers
             put_bounded(self._was_unreachable, place, outcome is Outcome.UNREACHABLE, most)
         log.debug("%s: %s (%s)", address, outcome, detail)
-        self.peers.on_unanswered(packet)
+        if packet.recipient:
+            self.peers.reachability.on_failure(packet.recipient)
         if expected is not None and outcome is Outcome.WIRE:
             self.trust.record_fault(expected, Reason.MALFORMED)
         else:
@@ -520,6 +521,11 @@ class Rpc:
         if self.trust.is_banned(reply.sender):
             return RpcResult(None, Outcome.UNREACHABLE, seconds, _BANNED)
         was_relayed = isinstance(packet.body, Probe) and packet.body.target is not None
+        if was_relayed:  # the relay could have changed what the reply says of its release
+            if reply.sender in self.incompatible.outdated:
+                return RpcResult(None, Outcome.UNREACHABLE, seconds)
+        elif outdated := self.incompatible.refuse_outdated(reply):
+            return RpcResult(replace(reply, body=outdated), Outcome.REFUSED, seconds)
         refusal = reply.body.reason if isinstance(reply.body, Refused) else None
         if refusal is Reason.INCARNATION:
             self.incompatible.is_superseded = True
@@ -544,8 +550,6 @@ class Rpc:
         if difference is not None:
             # the peer refused the recipient before it checked the swarm
             self.incompatible.mark(address, difference, reply.swarm)
-            return RpcResult(reply, Outcome.REFUSED, seconds)
-        if self.incompatible.refuse_outdated(reply):
             return RpcResult(reply, Outcome.REFUSED, seconds)
         if refusal is Reason.DENIED and not was_relayed:
             self.trust.on_denial(reply)

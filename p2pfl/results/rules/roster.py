@@ -109,11 +109,11 @@ def roll_call(
 def can_seal(node: str, peers: PeerTable) -> bool:
     """Whether a member with a statement still takes part; it may have been restarted without."""
     if node in peers.reachability.indirect:
-        return not is_behind_old_host(node, peers)
+        return not is_cut_off(node, peers)
     return not peers.was_heard(node) or peers.supports(node, Capability.SEALS)
 
 
-def is_behind_old_host(node: str, peers: PeerTable) -> bool:
+def is_cut_off(node: str, peers: PeerTable) -> bool:
     """Whether a member can be reached only through one that moves no sealed models."""
     indirect = peers.reachability.indirect.get(node)
     return indirect is not None and not peers.supports(indirect.via, Capability.SEALS)

@@ -338,8 +338,8 @@ class Company:
             return f"waiting for {_names(late)} to fetch the first model and find the others"
         here = list_text(sorted(self.members[one] for one in self.present))
         text = f"waiting for {count_text(short, 'more member')}; here: {here}"
-        if outdated := self._node.incompatible.outdated.values():
-            text += f". {list_text(sorted(outdated))} cannot take part with an older p2pfl"
+        if outdated := sorted(one.name for one in self._node.incompatible.outdated.values()):
+            text += f". {list_text(outdated)} cannot take part with an older p2pfl"
         elif obstacle := self._node.rpc.settings.obstacle(self._node.peers.present()):
             text += f". {obstacle}"
         return text

@@ -66,7 +66,6 @@ class Host(Holder):
         gossip = self.gossip
         if not any(link.said.run for link in gossip.links.values()) and gossip.run:
             self._begin(0)
-        self._node.incompatible.is_in_run_by_epochs = gossip.run > 0
         return RETRY_S
 
     @property

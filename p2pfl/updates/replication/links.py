@@ -244,7 +244,7 @@ class Links:
         entries = (unpack_update(one).entry for one in message.updates if link.own_window)
         carried = {entry.stream: entry.number for entry in entries}
         link.sent |= carried
-        tells_settings = not calls.have_told_settings and node.peers.reads_extensions(peer)
+        tells_settings = not calls.have_told_settings and node.peers.was_heard(peer)
         settings = node.rpc.settings.for_first_updates() if tells_settings else None
         timeout_s = max(calls.patience_s, calls.backoff_s) + transfer_s
         result = await node.rpc.call(peer, request, timeout_s, extensions=settings)

@@ -28,10 +28,6 @@ _NEGLIGIBLE = 0.2
 _TRY_FREEZING = (
     f"the members' BatchNorm statistics differ much, and are corrected. {FREEZING_MAY_HELP}"
 )
-_OLDER = (
-    "an input of BatchNorm is constant at a member of release 0.14, so the saved model may have "
-    "wrong statistics and score poorly; upgrade that member, and train again"
-)
 
 
 class Correction:
@@ -79,8 +75,6 @@ class Correction:
             key: shares[key] for key in shares if key == handoff.me or key in handoff.present
         }
         correction = self._rule.correction(present)
-        if self._rule.lacks_means:
-            self._node.progress.warn_once(_OLDER)
         self._has_differed |= self._rule.length(correction) > _NEGLIGIBLE
         if not self._has_differed:
             return

@@ -36,14 +36,7 @@ _UNSEEN = (
     "clip them yourself, and set train.freeze_batchnorm = true"
 )
 _OTHER_BUFFERS = "not all shared buffers belong to torch's own norm layers; try GroupNorm"
-_OLDER = (
-    "BatchNorm is not corrected, so with different data the result may score poorly: a node of "
-    "release 0.13 or earlier is in this run; upgrade it for the next one"
-)
-_FORBIDDEN = (
-    "BatchNorm is not corrected: another member has train.freeze_batchnorm = false, or the run "
-    "has had a node of an earlier release"
-)
+_FORBIDDEN = "BatchNorm is not corrected: another member has train.freeze_batchnorm = false"
 _UNKNOWN = (
     "the shared running statistics are not of torch's own norm layers, so they are only averaged; "
     "with different data the result may score poorly, so try GroupNorm"
@@ -113,10 +106,9 @@ class RunningStatistics:
                 own = statistics.copy()
         if not np.abs(own).max() <= WEIGHT_MAX:  # its next update reports that
             return
-        if Remedies.OLDER_NODE not in handoff.remedies:
-            shares = data_shares(self._node, handoff.progress.work)
-            among = {key: shares[key] for key in shares if key == handoff.me or key in members}
-            handoff.send(OwnStatistics(own, among))
+        shares = data_shares(self._node, handoff.progress.work)
+        among = {key: shares[key] for key in shares if key == handoff.me or key in members}
+        handoff.send(OwnStatistics(own, among))
 
     def follow(self) -> None:
         """Call after each step, before its update is made."""
@@ -139,11 +131,7 @@ class RunningStatistics:
 
     def _check_correction(self) -> None:
         flags, warn = self._handoff.remedies, self._node.progress.warn_once
-        if Remedies.BEFORE_0_14 in flags:
-            if Remedies.NO_FREEZE_BATCHNORM not in flags:  # release 0.13 would freeze unasked
-                self._handoff.send(Remedies.NO_FREEZE_BATCHNORM)
-            warn(_OLDER)
-        elif Remedies.NO_FREEZE_BATCHNORM in flags:
+        if Remedies.NO_FREEZE_BATCHNORM in flags:
             warn(_FORBIDDEN)
         elif self._node.learner.norm_layers is None:
             warn(_UNKNOWN)

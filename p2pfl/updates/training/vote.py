@@ -80,6 +80,4 @@ class Vote:
             self.is_forbidden or is_quiet or self._handoff.is_alone
         ):
             why = f"another member has train.{self._key} = false, or a model that does not allow it"
-            if Remedies.OLDER_NODE in flags:
-                why = "a node of release 0.12 is in this run; upgrade it for the next one"
             self._warn(f"{self._without}: {self.obstacle or why}")

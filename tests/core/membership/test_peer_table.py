@@ -52,18 +52,7 @@ def test_each_packet_replaces_what_a_peer_has_said_of_its_data_and_its_plan():
     assert (table.trainers(), table.metered) == ({}, {})
 
 
-def test_a_peer_gets_no_extensions_after_it_has_left_some_unanswered():
-    table = table_of(view("b"))
-    table.on_packet(packet("b", capabilities=Capability.EXTENSIONS.value), 0.0)
-    table.on_unanswered(packet("a", recipient="b"))
-    assert table.reads_extensions("b")
-    table.on_unanswered(packet("a", recipient="b", extensions={"new": b""}))
-    assert not table.reads_extensions("b")
-    table.on_packet(packet("b", capabilities=Capability.EXTENSIONS.value), 1.0)
-    assert table.reads_extensions("b")
-
-
-def test_a_peer_that_returns_with_an_older_release_loses_its_capabilities():
+def test_a_peer_that_returns_without_a_capability_loses_it():
     table = table_of(view("b"))
     table.on_packet(packet("b", capabilities=Capability.SEALS.value), 0.0)
     assert table.supports("b", Capability.SEALS)

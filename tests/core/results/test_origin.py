@@ -66,7 +66,7 @@ def test_a_restore_by_an_older_release_is_judged_by_its_generation_until_a_versi
     ],
 )
 def test_the_generation_of_a_model_of_the_second(found, theirs, needed):
-    assert generation_beside(age_of(2, 50), theirs, found, theirs + 1) == needed
+    assert generation_beside(age_of(2, 50), theirs, found) == needed
 
 
 def test_the_origin_of_a_large_swarm_fits_a_packet():

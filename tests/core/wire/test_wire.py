@@ -229,6 +229,7 @@ PLAIN = Packet(
     name="anna",
     floor=2,
     own_steps=90,
+    capabilities=0,
     rumours=(Rumour("cccccccc", ("10.0.0.3:1",), Status.SUSPECT, 1),),
     digests=(SignedDigest("dddddddd", 1, 2, 3, b"d" * 32, b"p" * 96),),
     revocations=(Revocation("eeeeeeee", 1_700_000_000, b"a" * 64),),
@@ -384,7 +385,7 @@ def test_a_message_of_a_later_release_is_told_from_a_malformed_one():
 
 
 @pytest.mark.parametrize("statuses", [0, 1, 9])
-def test_capabilities_are_announced_within_what_release_0_2_reads(statuses):
+def test_capabilities_take_the_place_of_the_last_status(statuses):
     packet = replace(PLAIN, statuses=PLAIN.statuses * statuses, capabilities=0b101 | 1 << 40)
     parts = head(packet)
     assert len(parts) == 6

@@ -14,6 +14,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from p2pfl.cli.resolve import _with_own_addresses
+from p2pfl.core.wire import releases
 from p2pfl.lan.discovery import link_diagnostics
 from p2pfl.lan.discovery.diagnostics import (
     Finding,
@@ -27,7 +28,9 @@ from p2pfl.lan.discovery.diagnostics import (
     own_findings,
     peer_findings,
     render,
+    site_findings,
 )
+from p2pfl.lan.discovery.site_diagnostics import outdated_callers
 from p2pfl.lan.discovery.system_advice import advice
 from p2pfl.lan.interfaces import Interface, Verdict
 from p2pfl.lan.transport import status_request
@@ -58,7 +61,9 @@ async def answering(handler: Handler) -> AsyncIterator[str]:
 
 
 async def is_node(_: web.Request) -> web.StreamResponse:
-    return web.json_response({"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": 1})
+    return web.json_response(
+        {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "0.17.0"}
+    )
 
 
 async def examined(other: PeerAnnouncement, swarm: str | None = "kitchen") -> list[Finding]:
@@ -308,3 +313,25 @@ async def test_names_are_resolved_by_the_system_whatever_aiohttp_prefers(monkeyp
         named = address.replace("127.0.0.1", "localhost")
         (reply,) = await status_request.request_statuses([named], seconds=30)
     assert reply.outcome == "node"
+
+
+@pytest.mark.parametrize(
+    ("stated", "release"), [({"version": "0.16.0"}, "0.16"), ({}, "0.15 or earlier")]
+)
+async def test_a_node_of_an_outdated_release_must_be_upgraded(stated, release):
+    async def is_outdated(_):
+        return web.json_response({"node": NODE, "name": "pi", **stated})
+
+    async with answering(is_outdated) as address:
+        found = await examined(peer(address)) + await site_findings([address], None)
+    text = f"'pi' (node 01234567) is left out: it runs p2pfl {release}, and must be upgraded"
+    assert [one.text.startswith(text) for one in found if one.verdict == "wrong"] == [True, True]
+
+
+def test_so_must_one_that_only_this_devices_node_has_met():
+    why = releases.upgrade_text("0.16")
+    left_out = {"10.0.0.2:1": why, "10.0.0.3:1": why, "10.0.0.4:1": "other model"}
+    ours = StatusReply("10.0.0.1:1", "node", {"incompatible": left_out})
+    assert list(outdated_callers(ours, {"10.0.0.3:1"})) == [
+        ("outdated", {"who": "the node at 10.0.0.2:1", "why": why})
+    ]

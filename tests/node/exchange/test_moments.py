@@ -126,24 +126,6 @@ def test_default_momentum_multiplies_the_rate_by_the_members_at_most():
 
 @pytest.mark.slow
 @virtual
-async def test_a_node_of_release_0_2_gets_nothing_new_and_biases_nobody(swarm):
-    points = targets(3)
-    nodes = [
-        swarm.start(name, WithMoments(point, 1), around=Listening, train=CORRECTING)
-        for name, point in zip(NAMES, points[:2], strict=False)
-    ]
-    old = swarm.start("c3", Quadratic(points[2]), train=FAST | {"drift_correction": False})
-    old.rpc.announced = 0
-    await asyncio.sleep(8)
-    to_old = [packet for packet in nodes[0].transport.sent if packet.recipient == old.id]
-    assert to_old
-    assert not any(p.extensions or isinstance(p.body, SwapMoments) for p in to_old)
-    shares = np.linalg.lstsq(points.T, swarm.vectors().mean(axis=0), rcond=None)[0]
-    assert shares == pytest.approx(1 / 3, abs=0.02)
-
-
-@pytest.mark.slow
-@virtual
 async def test_correction_brings_nodes_together_and_survives_a_restart(swarm):
     async def spread(names, **train):
         for name, point in zip(names, targets(3), strict=True):

@@ -80,19 +80,6 @@ async def test_a_node_that_cannot_connect_relays_between_two_that_reach_only_it(
     assert notes(sites[1]) == {b"c"}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("model", ["w", "another"])
-@virtual
-async def test_a_node_of_the_last_release_is_never_sent_a_sync(swarm, model):
-    old = swarm.start("a1", Quadratic(TARGET, entries=model))
-    old.rpc.announced = 0
-    new = start(swarm, "b2")
-    publish(new, b"b")
-    await asyncio.sleep(30)
-    assert new.transport.sent
-    assert not any(isinstance(packet.body, Sync) for packet in new.transport.sent)
-
-
 @virtual
 async def test_a_forwarder_cannot_change_a_signed_document(swarm):
     author, reader = (start(swarm, name, signer=True) for name in ("a1", "b2"))
@@ -198,22 +185,6 @@ async def test_a_member_that_begins_the_sync_is_known_by_its_capabilities(swarm)
     await asyncio.sleep(1)
     assert notes(site) == {b"a"}
     assert host.id in site.documents.announcements
-
-
-@virtual
-async def test_new_peers_that_cannot_sync_do_not_keep_a_change_from_the_members(swarm):
-    author, reader = start(swarm, "a1"), start(swarm, "b2")
-    publish(author, b"first")
-    await asyncio.sleep(3)
-    throttle = author.rpc.throttle
-    throttle.may_contact = lambda purpose: purpose != "documents"  # so that all are new at once
-    for name in ("c3", "d4", "e5"):
-        swarm.start(name, Quadratic(TARGET, entries="another")).rpc.announced = 0
-    await asyncio.sleep(2)
-    del throttle.may_contact
-    publish(author, b"second")
-    await asyncio.sleep(2)
-    assert notes(reader) == {b"second"}
 
 
 @virtual

@@ -167,17 +167,6 @@ async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
     assert [node.peers.reachability.outbound_only for node in nodes] == [{}] * 4
 
 
-@pytest.mark.slow
-@virtual
-async def test_a_site_of_an_older_release_is_kept_alive_and_vouched_for(swarm):
-    start_host(swarm)
-    anna, old, _ = start_sites(swarm)
-    old.rpc.announced = 0
-    await asyncio.sleep(30)
-    assert row(anna, old)["reach"] == f"via {HOST}"
-    assert false_alarms(swarm, HOST, since=0) == []
-
-
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x94\xc3\xc3\x00\xc4\x02\x91\x01"])
 @virtual
 async def test_a_malformed_extension_is_a_fault_and_changes_nothing(swarm, data):

@@ -45,10 +45,9 @@ async def test_a_model_with_other_settings_cannot_be_pulled(swarm):
 
 @virtual
 async def test_a_node_without_settings_mixes_with_any(swarm):
-    _, old = start(swarm, scale("1"), Settings())
-    old.rpc.announced = 0
+    _, plain = start(swarm, scale("1"), Settings())
     await asyncio.sleep(5)
-    assert old.state.mixes > 0
+    assert plain.state.mixes > 0
 
 
 @virtual

@@ -66,13 +66,11 @@ async def test_every_failure_is_counted_and_only_bad_bytes_cost_reputation(
 
 
 @virtual
-async def test_a_request_ends_at_its_timeout_and_the_next_has_no_extensions(swarm):
+async def test_a_request_ends_at_its_timeout(swarm):
     a1, b2 = await quiet_nodes(swarm)
-    assert "new" in a1.rpc.packet(Probe(), b2.id, {"new": b""}).extensions
     cut(swarm, b2, a1)
-    result = await a1.rpc.call(b2.id, Probe(), 0.3, extensions={"new": b""})
+    result = await a1.rpc.call(b2.id, Probe(), 0.3)
     assert (result.failure, result.seconds) == (Outcome.TIMEOUT, pytest.approx(0.3))
-    assert a1.rpc.packet(Probe(), b2.id, {"new": b""}).extensions == {}
 
 
 @virtual

@@ -70,7 +70,7 @@ def test_a_span_in_which_a_peer_diverged_is_ignored():
     assert rule.correction(SHARES)[:2] == pytest.approx(NONE)
 
 
-def test_the_rounded_means_of_release_0_14_are_no_difference():
+def test_a_constant_channel_whose_exact_mean_is_missing_is_no_difference():
     constant = [[101.3, 2019], [0.003, 0.003]]
     rule = compared(lambda _: constant, lambda _: constant, means=b"")
     assert rule.correction(SHARES)[:2] == pytest.approx(NONE, abs=0.001)

@@ -93,7 +93,7 @@ class Stance(NamedTuple):
 
     @property
     def edition(self) -> int:
-        """The newest programs that a consenting site runs; release 0.4 leaves the field at 0."""
+        """The newest programs that a consenting site runs."""
         return max(self.sums, 0)
 
 

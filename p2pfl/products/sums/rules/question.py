@@ -28,7 +28,7 @@ VALUES_MAX = 60_000
 SUMS_MAX = 1000
 """Of one question."""
 EDITION = 1
-"""Of the built-in programs; those of release 0.4 are 0. Sites run the newest that all have."""
+"""Of the built-in programs. Sites run the newest that all have offered."""
 
 Values: TypeAlias = NDArray[np.float64]
 T = TypeVar("T")
@@ -125,7 +125,6 @@ class Plan:
         rows: by column, the hashes of the rows over which it is summed. The node warns if a column
             was summed before over almost the same rows, and ends a question whose rows change.
         start: makes the program; after a restart, it is sent the earlier totals again.
-        start_of_0_4: makes the program that release 0.4 runs, if that has other sums.
         counted: the keys of `rows` that the first sum covers, if that only counts rows. A question
             that stops there has shown nothing of the other columns.
         releases: how many `Noised` it yields at most, by (1.0, sigma). They are charged before the
@@ -139,12 +138,7 @@ class Plan:
     start: Callable[[], Program]
     releases: Steps = field(default_factory=dict)
     releases_apart: Steps = field(default_factory=dict)
-    start_of_0_4: Callable[[], Program] | None = None
     counted: tuple[str, ...] | None = None
-
-    def program(self, edition: int) -> Program:
-        """Make the program of an edition."""
-        return self.start_of_0_4() if edition == 0 and self.start_of_0_4 else self.start()
 
     @property
     def noised_sums(self) -> Steps:

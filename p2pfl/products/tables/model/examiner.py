@@ -50,14 +50,14 @@ class Tally(Record):
 
     Attributes:
         true, predicted: the mean of the labels, and of the model's predictions.
-        can_scale: the site knows of factors, which one of release 0.4 does not.
+        can_scale: always true; only 0.17 reads it.
         sums: for the factor; None if the site has no held-out rows to give.
     """
 
     rows: Count
     true: tuple[Number, ...]
     predicted: tuple[Number, ...]
-    can_scale: bool = False
+    can_scale: bool = True
     sums: ScaleSums | None = None
 
 
@@ -124,7 +124,6 @@ class TableExaminer:
             rows=self.rows,
             true=true.tolist(),
             predicted=predicted.tolist(),
-            can_scale=True,
             sums=self._scale_sums(weights, examples),
         )
         if len(tally.pack()) > FIGURES_BYTES_MAX:  # with many hundreds of classes
@@ -148,11 +147,11 @@ class TableExaminer:
     def scale(
         self, weights: Vector, tallies: Sequence[bytes], factor_so_far: float
     ) -> tuple[Vector, float] | None:
-        """See `Scaler`. As with the bias, no factor is fitted to only some of the sites."""
+        """See `Scaler`."""
         network, usable = self._network, self._usable(tallies)
         classes = len(network.spec.classes)
         sums = [one.sums for one in usable if one.sums and one.sums.has_classes(classes)]
-        if classes < 2 or not sums or not all(one.can_scale for one in usable):
+        if classes < 2 or not sums:
             return None
         if (scaling := next_scaling(sums, factor_so_far)) is None:
             return None

@@ -23,7 +23,6 @@ from p2pfl.products.tables.model.carry_over import carry_over
 from p2pfl.products.tables.model.network import Network
 from p2pfl.products.tables.spec.agreement import Offer, best_offer
 from p2pfl.products.tables.spec.published import OFFER, SUMMARY, TASK_LABEL, reader_of
-from p2pfl.products.tables.spec.spec import VERSION
 from p2pfl.products.tables.spec.spec_file import spec_of_model
 
 _PATIENCE_S = 15.0
@@ -107,7 +106,7 @@ class RelaySpecs:
         return None if weights is None else replace(found.saved, weights=weights)
 
     def _offer(self, node: NodeView, offer: Offer) -> None:
-        own = offer.model_copy(update={"is_pinned": False, "reads": VERSION, "older": ()})
+        own = offer.model_copy(update={"is_pinned": False})
         if own != self._followed:
             self._followed = own
             node.documents.publish(OFFER, own.pack(), node.clock())

@@ -33,7 +33,6 @@ from p2pfl.support.records import Count, Record
 from p2pfl.support.units import list_text
 
 GROWTH = 1.25
-OLDER_MAX = 8
 UNKNOWN_SITE = "unknown"
 """Stands in an offer for sites that may have had a part in it; they are always absent."""
 _SITES_MAX = 1024
@@ -49,11 +48,10 @@ class Offer(Record):
         generation: how many specs came before it.
         sites: ids of the nodes whose summaries went into it or into those.
         is_pinned: the site was started with it and takes no other.
-        names_all: `sites` is complete; release 0.3 could forget some.
-        reads: the newest version of a spec that the site reads.
-        older: ids of nodes that the site knows to read only version 1.
+        names_all: `sites` is complete; an offer that 0.3 has stored may lack some.
+        reads: the newest version of a spec that the site reads; 0.17 keeps to the lowest.
         without: ids of denied sites that the spec leaves out, though `sites` may list them.
-        denials: those that the site knows; None from a release up to 0.16, which leaves none out.
+        denials: those that the site knows; None in an offer that was stored before 0.17.
     """
 
     version: Literal[1] = 1
@@ -62,8 +60,7 @@ class Offer(Record):
     sites: Annotated[tuple[_NodeId, ...], Field(max_length=_SITES_MAX)] = ()
     is_pinned: bool = False
     names_all: bool = False
-    reads: Count = 1
-    older: Annotated[tuple[_NodeId, ...], Field(max_length=OLDER_MAX)] = ()
+    reads: Count = VERSION
     without: Annotated[tuple[_NodeId, ...], Field(max_length=_SITES_MAX)] = ()
     denials: Annotated[Told, Field(max_length=_SITES_MAX)] | None = None
 
@@ -86,7 +83,6 @@ def decide(
     me: str,
     summaries: Mapping[str, Summary],
     offers: Collection[Offer],
-    version: int = VERSION,
     denied: Set[str] = frozenset(),
 ) -> Offer:
     """What a site that is not pinned should use and offer.
@@ -95,7 +91,6 @@ def decide(
         me: its id.
         summaries: by id, its own included.
         offers: its own included.
-        version: the newest that all nodes read; only a pinned spec may be newer.
         denied: the sites to leave out; their summaries and offers are not among these.
 
     Raises:
@@ -107,14 +102,12 @@ def decide(
     fitting = [_completed(offer, sites) for offer in offers if not misfit(own, offer.spec)]
     fitting.sort(key=_rank, reverse=True)
     if not fitting:
-        spec = _readable(fit_spec(sites.values()), version)
+        spec = fit_spec(sites.values())
         return Offer(spec=spec, sites=_listed_sites(sites), names_all=True)
     best = fitting[0]
     if best.is_pinned:
         return best.model_copy(update={"is_pinned": False, "names_all": False})
     generation = min(best.generation + 1, 2**40)
-    if (readable := _readable(best.spec, version)) != best.spec:
-        return best.model_copy(update={"spec": readable, "generation": generation})
     of_absent = [offer for offer in fitting if set(offer.sites) - sites.keys() - denied]
     absent = {site for offer in of_absent for site in offer.sites} - sites.keys() - denied
     label = best.spec.label
@@ -125,7 +118,6 @@ def decide(
     else:
         is_label_kept = isinstance(label, ClassLabel) and bool(label.negative)
         fitted = fit_spec(sites.values(), label if is_label_kept else None)
-    fitted = _readable(fitted, version)
     may_change = not absent or not {*sites, *absent} <= set(best.sites) - set(best.without)
     is_outdated = _has_grown(best.spec, fitted) or (
         may_change and _differs(best.spec, fitted, sites.values())
@@ -191,10 +183,6 @@ def _completed(offer: Offer, sites: Mapping[str, Summary]) -> Offer:
 
 def _listed_sites(sites: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(sites)[:_SITES_MAX])
-
-
-def _readable(spec: Spec, version: int) -> Spec:
-    return spec if spec.version <= version else spec.as_version_1()
 
 
 def _rank(offer: Offer) -> tuple[bool, int, int, str, tuple[str, ...], tuple[str, ...]]:

@@ -25,10 +25,8 @@ def used_columns(sites: Collection[Summary]) -> set[str]:
     """The keys of the columns that the swarm learns from.
 
     A column is left out if the sites that vote against it have more rows than those that use it.
-    A guess is a vote only together with that of another site. Nodes before 0.5 count every guess,
-    and all must reach one spec, so that rule holds while one of them takes part.
+    A guess is a vote only together with that of another site.
     """
-    counts_single_guesses = any(site.reasons is None for site in sites)
     votes: dict[str, int] = {}
     for site in sites:
         for key in site.features:
@@ -42,7 +40,7 @@ def used_columns(sites: Collection[Summary]) -> set[str]:
             else:
                 votes[key] -= site.rows
     for key, rows in guessed.items():
-        if len(rows) > 1 or counts_single_guesses:
+        if len(rows) > 1:
             votes[key] -= sum(rows)
     return {key for key, rows in votes.items() if rows >= 0}
 

@@ -228,7 +228,6 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str)
         tuple(words()),
         rows,
         lambda: _finished(private(), result),
-        start_of_0_4=lambda: _finished(private(edition=0), result),
         releases=noise.releases,
         releases_apart={(1.0, noise.whole): 1},
     )
@@ -237,17 +236,11 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str)
 def _exact_plan(
     words: Iterable[str],
     rows: dict[str, Hashes],
-    program: Callable[..., Summing[T]],
+    program: Callable[[], Summing[T]],
     result: Callable[[T], Result],
 ) -> Plan:
-    """The plan of a program that takes an `edition`, and whose first sum only counts."""
-    return Plan(
-        tuple(words),
-        rows,
-        lambda: _finished(program(), result),
-        start_of_0_4=lambda: _finished(program(edition=0), result),
-        counted=(_COUNT,),
-    )
+    """The plan of a program whose first sum only counts."""
+    return Plan(tuple(words), rows, lambda: _finished(program(), result), counted=(_COUNT,))
 
 
 def _cautions(table: Table, spec: Spec, used: list[ColumnSpec]) -> Iterator[str]:
@@ -261,7 +254,7 @@ def _cautions(table: Table, spec: Spec, used: list[ColumnSpec]) -> Iterator[str]
         if isinstance(column, Categories) and len(column.levels) == 1:
             yield (
                 f"All rows here have the same {one.name}. If no other site has that level, it is "
-                "not summed; but with a site on p2pfl 0.4, it shows this site's own figures."
+                "not summed."
             )
 
 

@@ -2,7 +2,7 @@
 
 Each sum shows more than the last, and is taken only if the last has passed its checks: the numbers
 of rows, those of the sites that have each level, the rows of each level, the means and the events
-of each level, and then the fit. With a site of release 0.4, the second is left out.
+of each level, and then the fit.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.errors import SumError
-from p2pfl.products.sums.rules.question import EDITION, Summing, Values
+from p2pfl.products.sums.rules.question import Summing, Values
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.sums import cautions, newton
 from p2pfl.products.tables.sums.fit import Fit, RowCounts, Term
@@ -24,18 +24,15 @@ from p2pfl.support.records import CELL_ROWS
 ROWS_PER_TERM_MIN = 3
 
 
-def regression(
-    cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool, edition: int = EDITION
-) -> Summing[Fit]:
+def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool) -> Summing[Fit]:
     """Fit the label of all sites' cases: by logistic regression if it has classes.
 
     Raises:
         SumError: sites, rows or a level are too few, values are too large, or there is no fit.
     """
     rows, sites_with_rows = yield from _count_rows(cases)
-    if edition > 0:
-        outside = yield from _count_holders([cases.label, *cases.columns])
-        rows = rows.model_copy(update={"outside": outside})
+    outside = yield from _count_holders([cases.label, *cases.columns])
+    rows = rows.model_copy(update={"outside": outside})
     variables, counts = yield from _count_levels([cases.label, *cases.columns], rows.used)
     size = sum(column.width for column in variables[1:]) + (sites_with_rows if by_site else 1)
     if rows.used < ROWS_PER_TERM_MIN * size:

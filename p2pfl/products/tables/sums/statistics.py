@@ -3,7 +3,6 @@
 The first sum only counts values. A column goes on if enough sites have enough of them, and if the
 second sum finds no level that one site alone has. The third has its levels or moments; the fourth,
 around the mean that is known by then, its histogram. Further sums narrow down the quartiles.
-With a site of release 0.4, the second and the further ones are left out.
 """
 
 from __future__ import annotations
@@ -103,7 +102,6 @@ def statistics(
     sites: Sequence[str],
     *,
     unlabelled: int = 0,
-    edition: int = EDITION,
 ) -> Summing[Statistics]:
     """The figures of these columns, the first of which is the label.
 
@@ -135,8 +133,7 @@ def statistics(
         )
         for at, spec in enumerate(specs)
     ]
-    if edition > 0:
-        found = yield from _with_cautions(found, specs, columns, unlabelled)
+    found = yield from _with_cautions(found, specs, columns, unlabelled)
     numbers = {at: one for at, one in numbers.items() if not found[at].withheld}
     parts = {at: scale.moments(values) for at, (scale, values) in numbers.items()}
     for at, spec in enumerate(specs):
@@ -152,13 +149,12 @@ def statistics(
     parts = {at: _binned(*one) for at, one in numbers.items()}
     for at, total in (yield from _summed_by_column(parts)).items():
         found[at] = _with_numbers(found[at], numbers[at][0], total)
-    if edition > 0:
-        histograms = {at: one.histogram for at, one in enumerate(found) if one.histogram}
-        values = {at: numbers[at][1] for at in histograms}
-        for at, three in (yield from quartiles(histograms, values)).items():
-            figures, steps = zip(*three, strict=True)
-            found[at] = _with(found[at], quartiles=figures, quartile_steps=steps)
-    return Statistics(edition=edition, sites=tuple(sites), rows=rows, columns=tuple(found))
+    histograms = {at: one.histogram for at, one in enumerate(found) if one.histogram}
+    values = {at: numbers[at][1] for at in histograms}
+    for at, three in (yield from quartiles(histograms, values)).items():
+        figures, steps = zip(*three, strict=True)
+        found[at] = _with(found[at], quartiles=figures, quartile_steps=steps)
+    return Statistics(edition=EDITION, sites=tuple(sites), rows=rows, columns=tuple(found))
 
 
 def _with_cautions(

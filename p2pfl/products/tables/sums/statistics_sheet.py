@@ -85,7 +85,7 @@ def _notes(found: Statistics) -> Iterator[str]:
     if rough := [one.name for one in found.columns if _may_be_far_off(one)]:
         yield (
             f"The quartiles of {list_text(rough, _NAMES_MAX)} lie too close together for that, and "
-            "may be far off. They are precise once all sites run p2pfl 0.5 or later."
+            "may be far off. Ask again for precise ones."
         )
     if outside := {one.name: one.outside for one in found.columns if one.outside}:
         yield outside_note(outside)

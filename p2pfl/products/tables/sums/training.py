@@ -18,7 +18,7 @@ from p2pfl.core.privacy.privacy import epsilon, round_up
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import SumError
 from p2pfl.product_loader import SUMS_FACT
-from p2pfl.products.sums.rules.question import EDITION, SITES_MIN, Roster, Summing
+from p2pfl.products.sums.rules.question import SITES_MIN, Roster, Summing
 from p2pfl.products.tables.columns.table import Numbers, Table
 from p2pfl.products.tables.model import holdout, split
 from p2pfl.products.tables.model.encoding import Encoder
@@ -96,9 +96,7 @@ def examples_of(site: Site, spec: Spec, *, is_private: bool) -> Examples:
     return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
 
 
-def train(
-    network: Network, examples: Examples, roster: Roster, steps: int, *, edition: int = EDITION
-) -> Summing[Trained]:
+def train(network: Network, examples: Examples, roster: Roster, steps: int) -> Summing[Trained]:
     """Without noise.
 
     Raises:
@@ -118,11 +116,11 @@ def train(
     if is_scored:
         tested = _tested(network, descent, examples)
         scores = yield from exact_scores(spec, *tested, round(held_out))
-    return _trained(network, descent, roster, edition, scores=scores)
+    return _trained(network, descent, roster, scores=scores)
 
 
 def train_privately(
-    network: Network, examples: Examples, roster: Roster, noise: Noise, *, edition: int = EDITION
+    network: Network, examples: Examples, roster: Roster, noise: Noise
 ) -> Summing[Trained]:
     """With the sums of `noise.releases`, and one of `noise.whole` over the held-out rows."""
     descent = yield from descend_privately(network, examples, noise)
@@ -138,7 +136,7 @@ def train_privately(
         colluding=roster.colluding,
         rows_noise=noise.on_rows * excess,
     )
-    return _trained(network, descent, roster, edition, privacy=privacy, noised_score=score)
+    return _trained(network, descent, roster, privacy=privacy, noised_score=score)
 
 
 def _targets(table: Table, spec: Spec) -> Targets:
@@ -160,9 +158,7 @@ def _tested(network: Network, descent: Descent, examples: Examples) -> tuple[Tar
     return examples.targets[rows], network.predict(weights, examples.encoder, rows)
 
 
-def _trained(
-    network: Network, descent: Descent, roster: Roster, edition: int, **more: Any
-) -> Trained:
+def _trained(network: Network, descent: Descent, roster: Roster, **more: Any) -> Trained:
     weights = descent.weights.astype(np.float32)
     if not np.isfinite(weights).all():
         raise FloatingPointError
@@ -177,7 +173,6 @@ def _trained(
         has_converged=descent.has_converged,
         **more,
     )
-    if edition > 0:  # all sites must give a model the same id, also one of release 0.4
-        model_id = covering_id(training.model_dump_json())
-        training = training.model_copy(update={"model_id": model_id})
+    model_id = covering_id(training.model_dump_json())
+    training = training.model_copy(update={"model_id": model_id})
     return Trained(network, weights, training)

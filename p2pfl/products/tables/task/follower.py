@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from p2pfl.core.replication.documents import Document
@@ -14,13 +14,11 @@ from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.products.tables.columns.table import name_key
 from p2pfl.products.tables.spec.agreement import UNKNOWN_SITE, Offer, conflict, decide, misfit
 from p2pfl.products.tables.spec.denials import Told, denied_sites, told_of
-from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.spec.outline import keeps_to, outlined_spec
 from p2pfl.products.tables.spec.published import OFFER, SUMMARY, reader_of
-from p2pfl.products.tables.spec.spec import VERSION, Spec
+from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.products.tables.task.earlier_ids import EarlierIds
-from p2pfl.products.tables.task.older_nodes import OlderNodes
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +89,6 @@ class SpecFollower:
         self._published: Summary | None = None
         self._named: set[str] = set()
         self._noted: tuple[NodeView, int] | None = None
-        self._older = OlderNodes()
         self._earlier_ids: EarlierIds | None = None
         self._warned: set[str] = set()
         self._denials: Told = ()
@@ -100,8 +97,6 @@ class SpecFollower:
         """Watch the node's documents until they call for another spec."""
         node.expect_other_layouts(not self._is_pinned)
         self._earlier_ids = self._earlier_ids or EarlierIds(node)
-        offers = self._offers.read(node.documents)
-        self._older.recall(offers.get(node.id), offers, node.clock())
         self._publish_offer(node, self._first_offer(node))
         self._published = None
         decided: list[bytes] = []
@@ -150,7 +145,7 @@ class SpecFollower:
         while True:
             await self._note_names(node)
             self._publish_summary(node)
-            if self._older.watch(node) or _contents(node.documents_of_run()) != decided:
+            if _contents(node.documents_of_run()) != decided:
                 break
             if self._denials_at(node) != self._denials:
                 break
@@ -164,14 +159,12 @@ class SpecFollower:
             if store.named(SUMMARY) != summaries:
                 summaries = store.named(SUMMARY)
                 changed_at = node.clock()
-        self._older.watch(node)
         return node.documents_of_run()
 
     def _publish_offer(self, node: NodeView, offer: Offer) -> None:
         if node.is_copied:  # the other device's summary is hidden behind this one
             offer = offer.with_sites({UNKNOWN_SITE})
-        told = {"reads": VERSION, "older": self._older.names(), "denials": self._denials_at(node)}
-        own = offer.model_copy(update=told)
+        own = offer.model_copy(update={"denials": self._denials_at(node)})
         node.documents.publish(OFFER, own.pack(), node.clock())
 
     async def _note_names(self, node: NodeView) -> None:
@@ -221,7 +214,7 @@ class SpecFollower:
                 name = summaries.pop(node).site[:64]
                 self._warn(f"site '{name}' ({node[:8]}) has not the study's columns and classes")
             offers = {at: one for at, one in offers.items() if keeps_to(outline, one.spec)}
-        denied = self._denied(me, summaries, offers)
+        denied = self._denied(me, offers)
         summaries = {at: one for at, one in summaries.items() if at not in denied}
         offers = {at: one for at, one in offers.items() if at not in denied}
         fellows = []
@@ -232,9 +225,6 @@ class SpecFollower:
                 fellows.append(site)
         self._participant.on_summaries(fellows)
         own = summaries[me] = self._shared(self._participant.summary)  # it may have a column more
-        others = {at: one for at, one in offers.items() if at != me and not misfit(own, one.spec)}
-        version = self._older.version(others)
-        self._warn_of_older_nodes(fellows)
         if self._is_pinned:
             return Offer(spec=self.spec, is_pinned=True)
         self._warn_of_pins(own, offers)
@@ -249,24 +239,17 @@ class SpecFollower:
             offers = self._with_same_layers(
                 {at: one for at, one in offers.items() if not misfit(own, one.spec)}
             )
-        offer = decide(me, summaries, offers.values(), version, denied)
+        offer = decide(me, summaries, offers.values(), denied)
         if outline is None:
             return offer
         return offer.model_copy(update={"spec": outlined_spec(outline, offer.spec)})
 
-    def _denied(self, me: str, sites: Collection[str], offers: Mapping[str, Offer]) -> set[str]:
-        """The sites to leave out; none beside an older site, which would put them back in."""
+    def _denied(self, me: str, offers: Mapping[str, Offer]) -> set[str]:
+        """The sites to leave out."""
         if self._outline is not None:
             return set()
         denied = denied_sites(self._denials, {at: one.denials or () for at, one in offers.items()})
-        denied.discard(me)
-        older = [at for at in sites if at in offers.keys() - denied and offers[at].denials is None]
-        if older and me in offers and offers[me].has_any_of(denied):
-            self._warn(
-                f"node {older[0][:8]} runs p2pfl 0.16 or earlier, so the spec keeps the statistics "
-                "of a denied site, which can ruin the model; upgrade that node"
-            )
-        return set() if older else denied
+        return denied - {me}
 
     def _with_same_layers(self, offers: Mapping[str, Offer]) -> dict[str, Offer]:
         """The offers to which a trained model can be carried over."""
@@ -282,26 +265,6 @@ class SpecFollower:
         for node, offer in offers.items():
             if offer.is_pinned and (why := misfit(own, offer.spec)):
                 self._warn(f"the spec that node {node[:8]} has pinned does not fit here: {why}")
-
-    def _warn_of_older_nodes(self, fellows: Sequence[Summary]) -> None:
-        older = self._older.names()
-        if not older or (self.spec if self._is_pinned else fit_spec(fellows)).version == 1:
-            return
-        if any(column.backbone for site in fellows for column in site.columns):
-            self._warn(
-                f"node {older[0][:8]} runs p2pfl 0.3, and cannot share a model that learns from "
-                "images or texts; upgrade it"
-            )
-        elif self._is_pinned:
-            self._warn(
-                f"node {older[0][:8]} runs p2pfl 0.3 and cannot read the pinned spec; upgrade it, "
-                "or write the spec with `p2pfl spec --spec-version 1`"
-            )
-        else:
-            self._warn(
-                f"node {older[0][:8]} runs p2pfl 0.3, so the model does without rare levels, "
-                "single days and bounds of the label until that node is upgraded"
-            )
 
     def _warn(self, sentence: str) -> None:
         if sentence not in self._warned and len(self._warned) < 256:

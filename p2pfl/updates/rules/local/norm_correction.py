@@ -40,12 +40,7 @@ _RATIO_MAX = 32
 
 
 class NormCorrection:
-    """One member's comparison with the others, for layers with so many channels each.
-
-    Attributes:
-        lacks_means: a peer has left out the exact mean of a channel that is constant at its site,
-            and may differ here. Release 0.14 does so, and pools such a channel wrongly.
-    """
+    """One member's comparison with the others, for layers with so many channels each."""
 
     def __init__(self, channels: Sequence[int]) -> None:
         self._channels = np.array(channels)
@@ -55,7 +50,6 @@ class NormCorrection:
         # each has the distance of the means, the own deviations, and the peer's
         self._comparisons: dict[str, deque[Vector]] = {}
         self._medians: dict[str, Vector] = {}
-        self.lacks_means = False
 
     def record_own(self, begin: int, end: int, statistics: Vector) -> BatchStatistics:
         """Keep this member's statistics of a span of the run, and return them for sending."""
@@ -84,8 +78,7 @@ class NormCorrection:
         lengths, owns = zip(*overlaps, strict=True)
         with np.errstate(all="ignore"):
             own = np.average(owns, 0, lengths)
-            found = _comparison(own, _stated(theirs, own[0]))
-            self.lacks_means |= _lacks_means(theirs, own[0])
+            found = _comparison(own, _stated(theirs))
         kept = self._comparisons.setdefault(peer, deque(maxlen=_COMPARISONS_KEPT))
         kept.append(np.where((np.abs(found) <= WEIGHT_MAX).all(0), found, np.nan))
         self._medians[peer] = _median(np.array(kept))
@@ -141,24 +134,12 @@ class NormCorrection:
         return means
 
 
-def _ratios_and_logs(theirs: BatchStatistics) -> Vector:
-    return np.frombuffer(theirs.values, "<f2").astype(np.float32).reshape(2, -1)
-
-
-def _lacks_means(theirs: BatchStatistics, own_means: Vector) -> bool:
-    ratios, logs = _ratios_and_logs(theirs)
-    is_far = np.abs(ratios - own_means / np.exp(logs)) > _DISTANCE_MAX
-    return not theirs.means and bool(is_far[np.abs(ratios) > _RATIO_MAX].any())
-
-
-def _stated(theirs: BatchStatistics, own_means: Vector) -> Vector:
-    """Decode a peer's statistics."""
-    ratios, logs = _ratios_and_logs(theirs)
+def _stated(theirs: BatchStatistics) -> Vector:
+    """Decode a peer's statistics; a mean that should be exact and is missing is NaN."""
+    ratios, logs = np.frombuffer(theirs.values, "<f2").astype(np.float32).reshape(2, -1)
     means, is_coarse = ratios * np.exp(logs), np.abs(ratios) > _RATIO_MAX
-    if len(theirs.means) == 4 * is_coarse.sum():
-        means[is_coarse] = np.frombuffer(theirs.means, "<f4")
-    else:  # release 0.14 sends none, and its rounding or overflow must not pass for a difference
-        means = np.where(np.abs(means - own_means) <= np.abs(means) / 2048, own_means, means)
+    is_whole = len(theirs.means) == 4 * is_coarse.sum()
+    means[is_coarse] = np.frombuffer(theirs.means, "<f4") if is_whole else np.nan
     return np.array([means, np.exp(logs)])
 
 

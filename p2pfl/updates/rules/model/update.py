@@ -100,7 +100,7 @@ class BatchStatistics(NamedTuple):
         values: float16; each channel's mean divided by its deviation, and then the logarithm of
             each deviation.
         means: float32; those that are too many deviations from zero for `values`, as in a constant
-            column. Release 0.14 does not know them, so they have a signature of their own.
+            column. They have a signature of their own.
     """
 
     begin: _Point
@@ -114,7 +114,7 @@ class BatchStatistics(NamedTuple):
 class Update(NamedTuple):
     """What travels.
 
-    Releases up to 0.13 check `proof` against the fields of the content that they know. So a later
+    A node checks `proof` against the fields of the content that its release knows. So a later
     addition stands outside the content, and has a signature of its own.
     """
 

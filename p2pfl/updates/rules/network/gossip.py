@@ -214,8 +214,7 @@ class Gossip:
             seats=seats,
             asks=facts.asks,
             answers=link.said.asks,
-            remedies=self.remedies.for_0_13,
-            all_remedies=self.remedies.value,
+            remedies=self.remedies.value,
         )
         link.is_one_way = calls != link.said.calls
         if most_bytes and (latest := self.log.counts.get(self.stream, 0)) != link.given[0]:
@@ -334,7 +333,7 @@ class Gossip:
             self._serve_those_with_company()
         try:
             if link.is_served and message.run == self.run > 0:
-                self.remedies |= message.remedies | message.all_remedies
+                self.remedies |= message.remedies
                 self._take_seats(message.seats)
                 self._take_snapshot(peer, message, now)
                 link.is_parted = self._has_parted_from(link.rows)

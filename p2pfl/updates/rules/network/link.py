@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import Annotated, NamedTuple, TypeAlias
 
 from p2pfl.core.wire.fields import (
-    ADDED,
     count_to,
     flag,
     many,
@@ -34,7 +33,6 @@ from p2pfl.updates.rules.model.replica import Rank
 from p2pfl.updates.rules.model.snapshot import DIGEST_BYTES, Offer, Span
 from p2pfl.updates.rules.model.update import BYTES_MAX, Stream
 from p2pfl.updates.rules.network.window import WINDOW_BITS
-from p2pfl.updates.rules.plan.remedies import Remedies
 from p2pfl.updates.rules.plan.seats import Seats
 
 IDLE_S = 1.0
@@ -82,8 +80,8 @@ class Message(NamedTuple):
         asks: the keys of the members whose updates it may need from the receiver.
         answers: the receiver's `asks`, as far as the sender has heard them.
         is_failing: its latest call to the receiver has failed.
-        remedies: the first seven bits of its `Remedies`; release 0.12 leaves this field out.
-        all_remedies: all of their bits; release 0.13 leaves this one out too.
+        unused: keeps the place of a field that 0.17 expects.
+        remedies: the bits of its `Remedies`.
     """
 
     incarnation: Count
@@ -106,8 +104,8 @@ class Message(NamedTuple):
     asks: _Keys = ()
     answers: _Keys = ()
     is_failing: Annotated[bool, flag] = False
-    remedies: Annotated[int, count_to(7), ADDED] = Remedies.OLDER_NODE.value
-    all_remedies: Annotated[int, count_to(15), ADDED] = Remedies.BEFORE_0_14.value
+    unused: Annotated[int, count_to(7)] = 0
+    remedies: Annotated[int, count_to(15)] = 0
 
 
 unpack_message = unpacker(Message)

@@ -11,7 +11,7 @@ from enum import IntFlag
 
 
 class Remedies(IntFlag):
-    """One bit each; a released bit keeps its meaning."""
+    """One bit each. Bits 4 and 8 are not free: 0.17 takes them for signs of an outdated node."""
 
     NONE = 0
     COMMON_STEPS = 1
@@ -20,21 +20,12 @@ class Remedies(IntFlag):
     """All normalise by the common running statistics; see `training/statistics.py`."""
     NO_COMMON_STEPS = 4
     NO_FREEZE_BATCHNORM = 8
-    OLDER_NODE = 16
-    """A node of release 0.12 is in the run. It neither applies a remedy nor passes flags on."""
     WANTS_FREEZING = 32
     """A member has the key, so all prepare for `FREEZE_BATCHNORM`."""
     WANTS_COMMON_STEPS = 64
     """A member has the key, or is private, so nobody sets `THIN_UPDATES`."""
     THIN_UPDATES = 128
     """The reason for `NO_COMMON_STEPS` is that they would cost accuracy, so nobody warns."""
-    BEFORE_0_14 = 256
-    """A node of an earlier release is in the run. It corrects no BatchNorm."""
-
-    @property
-    def for_0_13(self) -> int:
-        """The bits that release 0.13 accepts."""
-        return self.value & 127
 
     @property
     def refusal(self) -> Remedies:
@@ -47,8 +38,6 @@ class Remedies(IntFlag):
         kept = Remedies.NONE if Remedies.THIN_UPDATES in self else self & Remedies.COMMON_STEPS
         if self.applies(Remedies.FREEZE_BATCHNORM):
             kept |= Remedies.FREEZE_BATCHNORM
-        elif Remedies.BEFORE_0_14 in self:  # such a node keeps its request, though it was refused
-            kept |= self & Remedies.NO_FREEZE_BATCHNORM
         return kept.value
 
     @property
@@ -58,12 +47,9 @@ class Remedies(IntFlag):
 
     def applies(self, remedy: Remedies) -> bool:
         """Whether a remedy was asked for, and nobody stands in its way."""
-        return remedy in self and not self & (remedy.refusal | Remedies.OLDER_NODE)
+        return remedy in self and remedy.refusal not in self
 
 
 _BARS_CORRECTION = (
-    Remedies.WANTS_FREEZING
-    | Remedies.FREEZE_BATCHNORM
-    | Remedies.NO_FREEZE_BATCHNORM
-    | Remedies.BEFORE_0_14
+    Remedies.WANTS_FREEZING | Remedies.FREEZE_BATCHNORM | Remedies.NO_FREEZE_BATCHNORM
 )

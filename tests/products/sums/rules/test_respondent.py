@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 import msgpack
 import numpy as np
@@ -505,30 +504,19 @@ def test_questions_that_do_not_fit_in_one_document_take_turns():
 # --- editions, refunds, and the questions of a study ---------------------------------------------
 
 
-def telling_its_edition(sites, name):
-    def program(edition):
-        yield np.zeros(1 + edition)
-        return Result("", {"edition": edition})
-
-    def planner(question):
-        return Plan(("edition",), {}, partial(program, 1), start_of_0_4=partial(program, 0))
-
-    sites.start(name, planner=planner)
-
-
-@pytest.mark.parametrize(("offered", "run"), [(0, 0), (1, 1), (7, 1)])
-def test_sites_run_the_newest_edition_that_all_had_when_they_approved(offered, run, monkeypatch):
+@pytest.mark.parametrize(("offered", "end"), [(0, "left"), (1, "done"), (7, "done")])
+def test_a_question_that_was_approved_with_outdated_programs_is_not_answered(
+    offered, end, monkeypatch
+):
     sites = Sites(approving=())
-    for name in NAMES:
-        telling_its_edition(sites, name)
     with monkeypatch.context() as other_release:
         other_release.setattr("p2pfl.products.sums.rules.respondent.EDITION", offered)
         sites.ask()
-    telling_its_edition(sites, "north")  # it is upgraded while the question is open
     for name in NAMES[1:]:
         sites[name].approve(1, sites.now)
     sites.settle()
-    assert [sites.result(name)["edition"] for name in NAMES] == [run] * len(NAMES)
+    assert end in {sites[name].records[1].end for name in NAMES}
+    assert [sites[name].records[1].has_result for name in NAMES] == [bool(offered)] * len(NAMES)
 
 
 def counting_first(sites, name):

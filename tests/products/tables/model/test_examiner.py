@@ -1,7 +1,5 @@
 """The shift of a table's model towards the labels of all sites, and the factor on its logits."""
 
-import zlib
-
 import numpy as np
 import pytest
 
@@ -117,17 +115,6 @@ def test_a_timid_model_is_calibrated_for_new_rows(options):
     learners, weights, new = timid_swarm(**options)
     assert best_factor(new, weights) > 1.4
     assert 0.8 <= best_factor(new, drafted(learners, weights)[0]) <= 1.25
-
-
-@pytest.mark.slow
-def test_beside_a_site_of_release_0_4_only_the_bias_is_shifted_in_two_rounds():
-    def as_old(tallies):
-        old = Tally.unpack(tallies[1]).model_dump_json(include={"rows", "true", "predicted"})
-        return [tallies[0], zlib.compress(old.encode())]
-
-    learners, weights, _ = timid_swarm()
-    result, rounds = drafted(learners, weights, as_old)
-    assert (rounds, np.count_nonzero(result != weights)) == (2, 1)
 
 
 def test_a_site_with_few_held_out_rows_gives_no_sums_of_them():

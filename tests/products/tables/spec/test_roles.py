@@ -9,7 +9,6 @@ from p2pfl.config import DeviceConfig
 from p2pfl.products.tables.spec.agreement import Offer
 from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.spec.published import OFFER
-from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.products.tables.task import follower
 from p2pfl.products.tables.task.resuming import last_checkpoint, last_site
 from p2pfl.products.tables.task.second_look import SecondLook
@@ -93,13 +92,6 @@ def test_it_takes_the_guesses_of_two_sites_or_the_word_of_a_user_to_drop_a_colum
     assert "part" in fit_spec([using, first]).features
     assert "part" not in fit_spec([using, first, second]).features
     assert "part" not in fit_spec([using, ignoring]).features
-
-
-def test_beside_a_node_of_release_0_4_every_guess_counts_as_it_does_there():
-    using, guessing = site(coded(450, 150)).summary, site(coded(600, 600, prefix="A")).summary
-    older = Summary.unpack(using.without_added().pack())
-    assert older.reasons is None
-    assert "part" not in fit_spec([older, guessing]).features
 
 
 def test_a_site_that_shares_no_statistics_tells_its_reasons_and_no_sketch():

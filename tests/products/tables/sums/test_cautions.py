@@ -50,7 +50,7 @@ def test_statistics_withhold_only_the_column_that_tells_a_site():
     *_, pain, extra = answer(Stats(), members).result.values["columns"]
     assert (extra["levels"], pain["withheld"]) == (None, "")
     assert "only one site has the level 'b'" in extra["withheld"]
-    assert "shows this site's own figures" in " ".join(plans(Stats(), members)[2].words)
+    assert "it is not summed" in " ".join(plans(Stats(), members)[2].words)
 
 
 @pytest.mark.slow

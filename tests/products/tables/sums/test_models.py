@@ -19,6 +19,7 @@ from p2pfl.report.page import render
 from p2pfl.saved_models import read_model
 from p2pfl.storage import checkpoint_file
 from p2pfl.storage.model_file import SavedModel
+from p2pfl.storage.provenance_text import MODEL_ID
 from p2pfl.support.text import json_text
 from tests.products.tables.sums.hospitals import COST, ILL, answer, patients, sites, spec_of, tables
 
@@ -126,9 +127,12 @@ def test_an_edited_figure_fails_the_check_but_a_renamed_site_does_not(epsilon, k
     assert status(**{key: fields[key] | change}) == "failed"
 
 
-def test_with_a_site_of_0_4_the_id_is_that_of_the_weights_and_the_report_says_so():
-    values = answer(Train(steps=2), sites(tables()), edition=0).result.values
-    report, text = text_of(summed_model(values))
+def test_a_model_of_0_4_has_the_id_of_its_weights_and_the_report_says_so():
+    saved = model_of(Train(steps=2), sites(tables()))
+    values = json.loads(saved.about["sums"])
+    values["model_id"] = values["digest"][:12]
+    about = {**saved.about, "sums": json.dumps(values), MODEL_ID: values["model_id"]}
+    report, text = text_of(SavedModel(saved.arrays, about))
     assert (report.model_id, report.verification.status) == (values["digest"][:12], "unsigned")
     assert "the id covers only the weights" in text
 

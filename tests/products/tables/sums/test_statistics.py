@@ -131,15 +131,12 @@ def test_rows_without_a_label_are_its_missing_values():
     assert "The 23 rows without a value of state" in statistics_sheet(found).notes[0]
 
 
-def test_with_a_site_of_0_4_the_table_claims_no_more_than_was_summed():
+def test_a_result_that_0_4_has_stored_claims_no_more_than_was_summed():
     members = with_extra(lambda at, row: np.exp(row["age"] / 3) / 1e6, range=[0, 1e6])
     members[0].table.features["extra"].values[:9] = 2e6 * np.arange(1, 10)
-    outcome = answer(Stats(columns=("extra",)), members, edition=0)
-    assert len(outcome.totals) == 3
-    assert "lie too close together for that, and may be far off" in outcome.result.text.replace(
-        "\n", " "
-    )
-    stored_by_0_4 = {**outcome.result.values}
-    del stored_by_0_4["edition"]
+    stored_by_0_4 = {**answer(Stats(columns=("extra",)), members).result.values}
+    del stored_by_0_4["edition"], stored_by_0_4["columns"][1]["quartile_steps"]
     stored_by_0_4["columns"][0]["missing"] = 0
-    assert statistics_sheet(Statistics.model_validate(stored_by_0_4)).rows[0][3] == ""
+    sheet = statistics_sheet(Statistics.model_validate(stored_by_0_4))
+    assert "lie too close together for that, and may be far off" in " ".join(sheet.notes)
+    assert sheet.rows[0][3] == ""

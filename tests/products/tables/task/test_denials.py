@@ -126,24 +126,3 @@ def test_a_restore_waits_for_the_new_spec_and_takes_a_model_of_the_old_one(tmp_p
         assert (await restore(north.node, kept.id, is_study=False))["told"] == ["west"]
 
     sites.play(script)
-
-
-@pytest.mark.slow
-def test_beside_a_site_of_0_16_the_spec_stays_and_a_warning_says_so(tmp_path, caplog):
-    sites, north, west, _ = swarm(tmp_path)
-
-    async def script():
-        sites.start(west)
-        follower = sites.task(west).follower
-        follower._denied = lambda *_: set()
-        follower._publish_offer = lambda node, offer: node.documents.publish(
-            "spec", offer.model_copy(update={"reads": 2, "denials": None}).pack(), node.clock()
-        )
-        await spoil(sites, north)
-        node = north.node
-        await deny(node, "bad", is_study=False)
-        await asyncio.sleep(10)
-        assert north.node is node
-
-    sites.play(script)
-    assert "the spec keeps the statistics of a denied site" in caplog.text
