@@ -191,6 +191,7 @@ async def _next_learner(follower: Follower, view: NodeView, node: Node) -> Learn
     await _until_run_goes_on(node)
     while node.is_restoring:  # noqa: ASYNC110 (or the next node would restore again)
         await asyncio.sleep(_ENDED_POLL_S)
+    node.expects_new_model = lambda: True  # a restore that began now would miss the last checkpoint
     return learner
 
 
