@@ -151,7 +151,9 @@ class Restoring:
         present = keeper.latest_with_baseline()
         # the estimate of the mean stands still while a node is alone, and through a catch-up
         unestimated = steps_of(state.age) - steps_of(state.mean.age)
-        if present.has_mean and unestimated > _UNMIXED_CYCLES * state.cycle_steps:
+        usual = _UNMIXED_CYCLES * state.cycle_steps
+        has_missed = state.mean.missed_steps > max(usual, SETTLING_STEPS)
+        if present.has_mean and (unestimated > usual or has_missed):
             return state.x, present.of_model(LATEST)
         return keeper.present(), present.of_model(MEAN).with_last_score()
 

@@ -1,6 +1,7 @@
 """Some seeds of the search over what operators do, and that it finds faults that are planted."""
 
 import logging
+from dataclasses import replace
 
 import pytest
 
@@ -13,7 +14,7 @@ from p2pfl.node.members import record
 from p2pfl.node.members.spreading import Spreading
 from p2pfl.products.tables.spec.agreement import Offer
 from tests.sim import fleet_fuzz, last_release
-from tests.sim.fleet_kinds import Kinds
+from tests.sim.fleet_kinds import Kinds, kinds_of
 from tests.sim.fuzz import report
 from tests.tiers import extended_case
 
@@ -54,7 +55,9 @@ FOUND_AT_OTHER_KINDS = {
     2045: "a new spec came before a restore was answered, which then ran twice",
     3041: "a restore at a stopped site brought a denied one back into the spec",
     3044: "a site that a relay had denied never told it of its model again",
+    3091: "after its first exchange with a relay, a node kept a mean without its lone training",
     4044: "a newcomer left out both of two sites that denied each other",
+    5128: "a restore began at a node that a new spec was replacing, and was lost",
 }
 
 
@@ -62,6 +65,11 @@ FOUND_AT_OTHER_KINDS = {
 def test_seeds_that_have_found_a_fault_at_other_kinds_of_node_pass(seed):
     result = fleet_fuzz.play(seed)
     assert not result.failures, report("fleets", seed, result)
+
+
+def test_a_relay_that_has_just_caught_up_keeps_all_that_a_restore_takes_from_it():
+    result = fleet_fuzz.play(5263, replace(kinds_of(5263), older=frozenset()))
+    assert not result.failures, report("fleets", 5263, result)
 
 
 def test_a_fleet_with_a_node_of_the_last_release_passes():

@@ -46,6 +46,8 @@ class SwarmMean:
         age: that of the own model at the latest flow.
         models_seen: how many times flows have covered the model.
         is_in_parts: whether the latest flow covered only a part.
+        missed_steps: how many it may still lack of those that x gained between two flows, alone or
+            by a catch-up. One flow does not bring them in, and that with a relay shows none of x.
     """
 
     def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:
@@ -53,6 +55,7 @@ class SwarmMean:
         self.age = 0 if weights is None else age
         self.models_seen = models_seen
         self.is_in_parts = False
+        self.missed_steps = 0.0
         self._lag = self._lean = 0.0
         self._unit_steps = _alike(weights, age)
 
@@ -80,7 +83,9 @@ class SwarmMean:
             importance: of this sample, beside the usual one.
             sent: the part of x from which the flow leads, if x has trained on since.
         """
+        gained = age - self.age
         if self.weights is None or not self.is_current(age):
+            gained = steps_of(age) - steps_of(self.age)  # the generations may differ
             if self.weights is None:
                 self.weights = np.empty_like(x)
             self.weights[:], self.models_seen = x, 0
@@ -91,6 +96,7 @@ class SwarmMean:
         mean = values_of(self.weights, part) if part else self.weights
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON)
         self.models_seen += own.size / x.size
+        self.missed_steps = max(self.missed_steps * (1 - own.size / x.size / _HORIZON), gained)
         self.is_in_parts = own.size < x.size
         has_learnt, self.age = age > self.age, age
         self._renew_outdated(self.weights, x, part, horizon)

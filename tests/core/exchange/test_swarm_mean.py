@@ -190,3 +190,13 @@ def test_a_peers_model_leaves_the_estimate_only_if_it_continues_it(
     anna.mean, anna.is_stranger = seasoned(), lambda _: is_stranger
     anna.take_over(full(7), age)
     assert (anna.swarm_model() == served).all()
+
+
+@pytest.mark.parametrize("age", [1900, 9000], ids=["it goes on", "it begins anew"])
+def test_steps_taken_without_a_flow_count_as_missed_until_many_flows_have_followed(age):
+    mean = seasoned()
+    show(mean, 1, age=age)
+    assert mean.missed_steps == age - 1000
+    for _ in range(75):
+        show(mean, 1, age=age)
+    assert mean.missed_steps < (age - 1000) / 20
