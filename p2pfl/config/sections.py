@@ -88,8 +88,9 @@ class TrainConfig(WithAuto):
     )
     freeze_batchnorm: bool = Field(
         True,
-        description="except in a lockstep, freeze BatchNorm at the members' mean statistics, and "
-        "centre and clip gradients. auto: correct it towards those instead. false: do neither",
+        description="auto corrects BatchNorm towards the members' mean statistics, and does not "
+        "freeze it. true freezes it at them, and centres and clips gradients. false does neither. "
+        "A lockstep ignores this key",
     )
     evaluate_every_s: Positive = Field(
         2.0,
