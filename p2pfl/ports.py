@@ -594,6 +594,7 @@ class PeerAnnouncement:
         swarm, layout, version, name: what it announces of itself; None where not known.
         gone: it withdrew its record, or the record expired; it may still be alive.
         is_keyed: its swarm has a key, and `swarm` is that key's tag; None where not known.
+        name_tag: a digest of its swarm's name, if that has a key; release 0.17 announces none.
     """
 
     addresses: tuple[str, ...]
@@ -604,6 +605,7 @@ class PeerAnnouncement:
     name: str | None = None
     gone: bool = False
     is_keyed: bool | None = field(default=None, compare=False)  # follows from what was announced
+    name_tag: str | None = field(default=None, compare=False)
 
 
 class Discovery(Protocol):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
+from p2pfl.build.key_services import key_services
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.memory_check import estimate_memory
 from p2pfl.build.options import state_path
@@ -29,7 +30,7 @@ from p2pfl.dashboard.view import FIELDS
 from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
-from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.lan.credentials.invitation import ADDRESSES_MAX, Invitation, keep_current
 from p2pfl.lan.credentials.revocations import EVIDENCE, EvidenceFiles
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.interfaces import loopback_host, present
@@ -152,14 +153,18 @@ async def assemble(
         stack.callback(journal.close)
         scalars = _open_scalars(config, state.node, dashboard, lasting)
         mdns: Discovery | None = None
+        announcer = None
         if ready.discovery is not None:
             addresses = tuple(advertising.seed_addresses(transport.listening, config, ()))
             mdns = ready.discovery(PeerAnnouncement(addresses, state.node, name=config.name))
         elif config.mdns:
+            from p2pfl.lan.discovery.announcement import keyed_name
             from p2pfl.lan.discovery.mdns import Mdns
 
             ours = replace(ready.announcement, node=state.node)
-            mdns = Mdns(ours, lambda: transport.listening, interfaces=config.interfaces)
+            if lasting.keys is not None:  # its key may have changed since the start
+                ours = replace(ours, swarm=keyed_name(lasting.keys.holder.ring.key.tag))
+            mdns = announcer = Mdns(ours, lambda: transport.listening, interfaces=config.interfaces)
         evidence = EvidenceFiles(path / EVIDENCE, config.swarm)
         if config.throttle.data_plan and lasting.plan is None:
             lasting.plan = state_files.load_plan(path, config.throttle.data_plan)
@@ -207,7 +212,10 @@ async def assemble(
         if scalars is not None:
             services["scalars"] = partial(scalars.run, partial(describe, node))
         services |= _network_services(node, config, network)
-        services |= _disk_services(node, config, path, disk.invitation, transport)
+        services |= _disk_services(node, path, is_study=bool(ready.study))
+        invitation = partial(_current_invitation, disk.invitation, node, config, transport)
+        services["invitation"] = partial(keep_current, path, invitation, disk.invitation)
+        services |= key_services(node, config, lasting.keys, transport, announcer, invitation)
         if config.state_dir:
             services["namesakes"] = partial(state_files.keep_notes, path, config.name, state.node)
         services |= role.services(node, path)
@@ -279,8 +287,13 @@ def _open_state_directory(
     if lasting.protected is None:
         lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
         # whoever has asked an earlier process has stopped waiting, unlike after a new spec
-        for request, _ in _QUESTIONS.values():
+        for request in (state_files.KEYS_REQUEST, *(file for file, _ in _QUESTIONS.values())):
             (path / request).unlink(missing_ok=True)
+        if ready.ring is not None and lasting.credentials is not None:
+            from p2pfl.access.keeping import Keys
+
+            is_study = bool(ready.study)
+            lasting.keys = Keys(ready.ring, lasting.credentials, config, path, is_study=is_study)
     if ready.budget is not None:
         ready.budget.state_directory = path
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)
@@ -292,7 +305,8 @@ def _open_state_directory(
     save_listening(path, transport.listening)
     seeds = advertising.seed_addresses(transport.listening, config, config.peers)
     invitation = Invitation.to(config.swarm, learner.layout, ready.access, seeds)
-    invitation = replace(invitation, study=ready.study)
+    key = transport.credentials.swarm_key if transport.credentials else None
+    invitation = replace(invitation, key=key, study=ready.study)
     invitation.keep(path)
     checkpoints = Checkpoints(
         path,
@@ -363,22 +377,23 @@ def _network_services(node: Node, config: DeviceConfig, network: _Network) -> di
     return services
 
 
-def _disk_services(
-    node: Node, config: DeviceConfig, path: Path, invitation: Invitation, transport: HttpTransport
-) -> dict[str, Job]:
-    """List the jobs that keep the state directory current and answer the requests in it."""
-    own_and = partial(advertising.seed_addresses, transport.listening, config)
-
-    def seeds() -> Sequence[str]:
-        if not transport.authenticates:  # only a swarm with a key passes names on
-            return own_and(node.peering.seeds())
+def _current_invitation(
+    first: Invitation, node: Node, config: DeviceConfig, transport: HttpTransport
+) -> Invitation:
+    """Return the invitation of the start, with the present key and the best addresses."""
+    seeds, key = node.peering.seeds(), None
+    if transport.credentials is not None:  # only a swarm with a key passes names on
         from p2pfl.lan.discovery import host_names
 
-        return own_and([*host_names.live_names(node), *node.peering.seeds()])
+        seeds, key = [*host_names.live_names(node), *seeds], transport.credentials.swarm_key
+    addresses = advertising.seed_addresses(transport.listening, config, seeds)
+    return replace(first, key=key, addresses=tuple(addresses[:ADDRESSES_MAX]))
 
+
+def _disk_services(node: Node, path: Path, *, is_study: bool) -> dict[str, Job]:
+    """List the jobs that keep the state directory current and answer the requests in it."""
     serve = state_files.serve_requests
     services: dict[str, Job] = {
-        "invitation": partial(invitation.keep_current, path, seeds),
         "documents": partial(
             keep_documents, node.documents.store, partial(save_documents, path), asyncio.to_thread
         ),
@@ -389,7 +404,7 @@ def _disk_services(
         request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
         services["finish"] = partial(_serve_finish, node, request)
     for name, (file, answer) in _QUESTIONS.items():
-        decide = partial(answer, node, is_study=bool(invitation.study))
+        decide = partial(answer, node, is_study=is_study)
         services[name] = partial(state_files.serve_questions, path / file, decide)
     if node.throttle.plan is not None:
         services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)

@@ -18,6 +18,7 @@ from p2pfl.storage.identity import StateDir
 from p2pfl.storage.protection import Protected
 
 if TYPE_CHECKING:
+    from p2pfl.access.keeping import Keys
     from p2pfl.core.links.data_plan import DataPlan
     from p2pfl.lan.credentials.certificates import Credentials
     from p2pfl.storage.tensorboard import Scalars
@@ -36,6 +37,7 @@ class Lasting:
     stack: ExitStack
     state: StateDir | None = None
     credentials: Credentials | None = None
+    keys: Keys | None = None
     protected: Protected | None = None
     plan: DataPlan | None = None
     scalars: Scalars | None = None

@@ -49,6 +49,11 @@ def state_path(config: DeviceConfig) -> Path:
     return default_path(config.swarm, config.name)
 
 
+def word_for(config: DeviceConfig) -> str:
+    """The word with which a command such as `p2pfl pair --at` names a node of this device."""
+    return str(state_path(config).absolute()) if config.state_dir else config.name
+
+
 def config_from_options(
     options: Mapping[str, Any], values: Mapping[str, Any] | None = None, *, where: str
 ) -> DeviceConfig:

@@ -1,4 +1,4 @@
-"""Validates a node's input and loads its task, before anything but embeddings is written."""
+"""Validates a node's input and loads its task, before anything but embeddings or a key is saved."""
 
 from __future__ import annotations
 
@@ -16,9 +16,13 @@ from typing import TYPE_CHECKING, Any, cast
 from pydantic import ValidationError
 
 from p2pfl import product_loader
+from p2pfl.access.choice import Pairing, choose
+from p2pfl.access.codes import is_code
+from p2pfl.access.ring import Ring
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.build.role import MakeLearner, Role, products
 from p2pfl.config import DeviceConfig, TableConfig
+from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.wire import wire
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.lan.addresses import StaticPeers
@@ -61,6 +65,7 @@ class Prepared:
         access: the key or certificate of the swarm.
         denied: node ids given with `--deny`.
         role: what the device brings to the swarm.
+        ring: the swarm's keys and members, if it is keyed.
         chosen: explains the choice of state directory to the user; usually empty.
         budget: of a private node; the one thing that is open, until `assemble` ends.
         study: the text that the node's own invitation passes on; empty without a study.
@@ -75,6 +80,7 @@ class Prepared:
     access: Access
     denied: tuple[str, ...]
     role: Role
+    ring: Ring | None = None
     chosen: str = ""
     budget: BudgetFile | None = None
     study: str = ""
@@ -88,8 +94,9 @@ class Prepared:
         from p2pfl.lan.discovery.announcement import Announcement, keyed_name  # only for mDNS
 
         tag, layout = self.access.tag, self.learner.layout.digest
-        swarm = self.config.swarm if tag is None else keyed_name(tag)
-        return Announcement(_PLACEHOLDER_ID, self.config.name, swarm, layout, str(wire.VERSION))
+        name, swarm = self.config.name, self.config.swarm
+        announced, hidden = (swarm, "") if tag is None else (keyed_name(tag), name_tag(swarm))
+        return Announcement(_PLACEHOLDER_ID, name, announced, layout, str(wire.VERSION), hidden)
 
     def with_learner(self, learner: Learner) -> Prepared:
         """The same node with another model."""
@@ -112,7 +119,7 @@ def prepare(
     Args:
         config: the node's configuration.
         key: the swarm key, if it was given as text.
-        join: an invitation, as text or the path of its file.
+        join: a pairing code; or an invitation, as text or the path of its file.
         allow_code: whether the task may be a Python file, which is then executed.
         make_learner: is used in place of a task.
         make_site: makes the role in a roster, in place of `RosterSite`; a study has its own.
@@ -126,8 +133,9 @@ def prepare(
     ours = Access.of(
         key=key, key_file=config.key_file, cert=config.cert, swarm_cert=config.swarm_cert
     )
-    invitation = None if join is None else Invitation.parse(join)
-    if invitation is not None:
+    invitation = pairing = None
+    if join is not None:
+        invitation, pairing = _invitation(join, config, ours)
         if not config.no_data:
             invitation.check_approved(config.study)
         config = invitation.apply_to(config)
@@ -148,7 +156,9 @@ def prepare(
     elif make_learner is not None:
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
     else:
-        role = (make_site or products.RosterSite)(config, ours, _likely_state_path(config))
+        path = _likely_state_path(config)
+        access, _ = choose(config, ours, path, pairing)
+        role = (make_site or products.RosterSite)(config, access, path)
     config = role.config
     check_config(config)  # after the task file, which may register rules and codecs
     for warning in overruled(config):
@@ -168,13 +178,14 @@ def prepare(
             log.warning("%s", warning)
         if invitation is not None and role.has_fixed_model:
             invitation.check_model(learner.layout)
-        if ours.tag is None:  # a swarm with a key announces its tag instead
+        if ours.tag is None:  # a swarm with a given key announces its tag instead
             _check_name("swarm", config.swarm)
         _check_name("name", config.name)
         chosen = ""
         if config.state_dir is None and "name" not in config.model_fields_set:
             path, chosen = device_path(config.swarm, config.name, learner.layout)
             config = config.model_copy(update={"state_dir": str(path)})
+        ours, ring = choose(config, ours, state_path(config), pairing)
         on_error.pop_all()
     if getattr(learner, "awaits_data", False):
         when = "node.reload()" if learner.reload_every_s == math.inf else "a reload"
@@ -189,10 +200,30 @@ def prepare(
         ours,
         denied,
         role,
+        ring=ring,
         chosen=chosen,
         budget=budget,
         study=invitation.study if invitation else "",
     )
+
+
+def _invitation(
+    join: str, config: DeviceConfig, given: Access
+) -> tuple[Invitation, Pairing | None]:
+    """Read an invitation, or get one for a pairing code."""
+    if is_code(join):
+        from p2pfl.access.pairing import redeem
+
+        if config.open or given.tag is not None:  # checked first, since a code is good only once
+            raise ConfigError("a pairing code brings the key; leave out --open, a key and --cert")
+        return redeem(join, config)
+    invitation = Invitation.parse(join)
+    if invitation.key is None and invitation.tag is None and config.open is False:
+        raise ConfigError(
+            f"the invitation is to the open swarm '{invitation.swarm}', whose models anybody on "
+            "the network can read; add --open (Python: open=True) to join it all the same"
+        )
+    return invitation, None
 
 
 def check_options(config: DeviceConfig) -> None:

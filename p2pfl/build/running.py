@@ -275,7 +275,8 @@ async def start_node(
             file, which is executed. Or an object or a module with the names of a task file.
             It is not needed with `no_data=True`, or with a `roster` for `sum`.
         key: the swarm key as text; use `key_file` for a file.
-        join: the output of `p2pfl invite` on another device; supplies swarm, key and peers.
+        join: a code from `p2pfl pair` on another device, or an invitation; supplies swarm, key and
+            peers. Without any key the node makes one, unless `open=True` lets everybody in.
         discovery: finds the peers in place of mDNS. A function or class is called with this
             node's own announcement, and returns that `p2pfl.ports.Discovery`.
         options: those of `p2pfl node`, with `_` for `-` (`shard="1/3"`, `codec="int8"`), and all

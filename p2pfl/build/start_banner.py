@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfl.build.options import state_path
+from p2pfl.build.options import state_path, word_for
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
 from p2pfl.lan.credentials.keys import group_digits
@@ -81,10 +81,11 @@ def _quoted(path: Path) -> str:
 def _trust(ready: Prepared) -> str:
     access = ready.access
     if access.tag is None:
-        return "OPEN: anybody on this network can read and join it; `p2pfl key new` makes a key"
-    is_strict = access.swarm_key is None
-    who = "nodes that were admitted by the key of" if is_strict else "holders of the key"
-    return f"only {who} {access.tag}, over TLS"
+        return "OPEN: anybody on this network can read and join it; --closed makes a key"
+    if access.swarm_key is None:
+        return f"only nodes that were admitted by the key of {access.tag}, over TLS"
+    pair = f"\n`p2pfl pair --at {shell.quote(word_for(ready.config))}` adds a device"
+    return f"only holders of the key {access.tag}, over TLS{'' if ready.study else pair}"
 
 
 def _exposure(ready: Prepared, readers: str, *, verbose: bool) -> str:

@@ -32,6 +32,8 @@ _COMMANDS = {
     "demo": ("p2pfl.cli.scenario", "See six nodes find each other, train, fail and recover."),
     "node": ("p2pfl.cli.node", "Run one node on this device until stopped."),
     "finish": ("p2pfl.cli.finish", "End the run now, with one model at every site."),
+    "pair": ("p2pfl.cli.pair", "Print a code with which another device joins the swarm."),
+    "lock-out": ("p2pfl.cli.pair:lock_out", "Lock a lost device out, by changing the key."),
     "retire": ("p2pfl.cli.retire", "Stop waiting for a device that has gone for good."),
     "deny": ("p2pfl.cli.retire", "Shut a device out of the whole swarm."),
     "allow": ("p2pfl.cli.retire", "Let a denied device in again."),

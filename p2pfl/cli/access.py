@@ -73,15 +73,14 @@ def saved_credentials(state_dir: Path) -> Credentials | None:
     Raises:
         ConfigError, StateError: its certificate or private key cannot be used any more.
     """
+    from p2pfl.access.files import node_ring
     from p2pfl.lan.credentials.certificates import Credentials
-    from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
-    from p2pfl.storage.protection import certificate_of
-    from p2pfl.support.files import read_user_text
+    from p2pfl.storage.protection import access_of, certificate_of
 
     if (cert := certificate_of(state_dir)) is not None:
         return observer(key=None, key_file=None, cert=cert, state_dir=str(state_dir))
     try:
-        key = Invitation.parse(read_user_text(state_dir / INVITATION_FILE, "invitation")).key
+        ring = node_ring(state_dir) if access_of(state_dir) == "key" else None
     except ConfigError:
         return None
-    return Credentials.observer(key) if key else None
+    return Credentials.observer(ring.key) if ring else None

@@ -11,7 +11,7 @@ Sections: TypeAlias = Mapping[str, str]
 """Title -> the names in that section, separated by spaces."""
 
 MAIN_COMMANDS: Sections = {
-    "Train on your devices": "node init status doctor export",
+    "Train on your devices": "node pair init status doctor export",
     "Experiment": "demo run sweep",
     "Work with other sites": "study join report predict",
 }
@@ -23,7 +23,7 @@ COMMANDS: Sections = {
     "Experiment": "demo run sweep replay record topology",
     "Tables, images and text": "samples spec backbones predict score serve",
     "Work with other sites": "study invite join report",
-    "Access and privacy": "key id cert evidence peek",
+    "Access and privacy": "pair lock-out key id cert evidence peek",
     "Secure sums": "roll-call questions regress train",
 }
 """What `p2pfl --help-all` shows."""
@@ -34,8 +34,8 @@ NODE_OPTIONS: Sections = {
     "--subgroup --group --not-missing --decimal --dates --encoding --sheet",
     "Images and text": "--layout --image-model --text-model --backbones --image-folder "
     "--embedding-cache",
-    "Access and privacy": "--key-file --key --epsilon --cert --swarm-cert --deny --deny-list "
-    "--fault-model --roster --approve-all --change-protection",
+    "Access and privacy": "--open --key-file --key --epsilon --cert --swarm-cert --deny "
+    "--deny-list --fault-model --roster --approve-all --change-protection",
     "Network": "--peer --no-data --port --bind --advertise --interface --mdns --topology --codec",
     "Limits on this device": "--rate --data-plan --quiet-hours --only-on-ac "
     "--only-when-load-below --nice --threads",

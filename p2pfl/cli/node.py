@@ -63,6 +63,7 @@ _OPTIONS = (
     ("--epsilon", "N", "`p2pfl peek TASK` shows why."),
     ("--roster", "FILE", "`p2pfl questions` shows them."),
     ("--approve-all", "", ""),
+    ("--open/--closed", "", ""),
     ("--key-file", "FILE", ""),
     ("--cert", "FILE", ""),
     ("--swarm-cert", "FILE", ""),
@@ -118,12 +119,11 @@ Examples:
   p2pfl node patients.csv --label disease --swarm heart   at each site
   p2pfl node scans/ --swarm derm                       a folder per class
   p2pfl node digits-numpy --swarm kitchen --shard 1/3  on the first laptop
-  p2pfl node digits-numpy --swarm kitchen --shard 2/3  on the second
-  p2pfl node my_task.py --join p2pfl-invite-...       from `p2pfl invite`
-  p2pfl node --no-data --join p2pfl-invite-...        on a reachable host
+  p2pfl node digits-numpy --join CODE --shard 2/3      on the second
+  p2pfl node --no-data --join CODE --peer HOST:PORT    on a reachable host
   p2pfl node my_task.py --peer 192.168.1.5:4000       where mDNS is blocked
   p2pfl node my_task.py --config node.toml --set gossip.codec=int8
-  p2pfl node my_task.py --key-file swarm.key          a swarm with a key
+  p2pfl node my_task.py --key-file swarm.key          one key for a fleet
   p2pfl node my_task.py --rate 1MB --quiet-hours 22:00-07:00 --only-on-ac
 """,
 )
@@ -131,9 +131,9 @@ Examples:
 @click.option("--key", metavar="TEXT", help=KEY_HELP)
 @click.option(
     "--join",
-    metavar="TEXT",
-    help="Invitation printed by `p2pfl invite` on another device, or a file containing it. It "
-    "holds the swarm's name, its key if any, and node addresses.",
+    metavar="CODE",
+    help="Code printed by `p2pfl pair` on another device. Or an invitation from `p2pfl invite`, "
+    "or a file containing one. Both bring the swarm's name, its key and node addresses.",
 )
 @config_options(*OPTIONS, complete=_COMPLETE)
 @click.option(
@@ -173,9 +173,9 @@ def node(
 
     TASK is what to train: a table (CSV, TSV, xlsx, parquet) with --label; a folder of images;
     `digits`, `digits-numpy`, `breast-cancer` or `mnist5k`; or your own Python file (make one with
-    `p2pfl init my_task.py`). The node finds others of the same --swarm on this network by itself,
-    trains on its own data, and mixes models with them. Ctrl-C stops it cleanly; a restart resumes
-    from its checkpoint.
+    `p2pfl init my_task.py`). The node finds the others of its swarm on this network by itself,
+    trains on its own data, and mixes models with them. The swarm is closed: another device joins
+    with a code from `p2pfl pair`. Ctrl-C stops it cleanly; a restart resumes from its checkpoint.
     """
     with gc_paused():
         from p2pfl.build import prepare
@@ -253,7 +253,9 @@ def load_config(
         put(values, *parse_override(setting))
     is_without_data = values.get("no_data") or options.get("no_data")
     if "task" not in values and options.get("task") is None and not is_without_data:
-        if join is not None:
+        from p2pfl.access.codes import is_code
+
+        if join is not None and not is_code(join):
             from p2pfl.cli.task_hint import task_hint
             from p2pfl.lan.credentials.invitation import Invitation
 

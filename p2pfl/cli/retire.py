@@ -19,16 +19,14 @@ from p2pfl.support.units import list_text
 
 _SHOWN = 20
 
+at_option = click.option(
+    "--at",
+    metavar="NAME|STATE_DIR",
+    shell_complete=state_dirs,
+    help="A running node of this device. Default: the only one.",
+)
 _member_options = combine(
-    click.argument("member", metavar="MEMBER"),
-    click.option(
-        "--at",
-        metavar="NAME|STATE_DIR",
-        shell_complete=state_dirs,
-        help="A running node of this device. Default: the only one.",
-    ),
-    json_option,
-    quiet_option,
+    click.argument("member", metavar="MEMBER"), at_option, json_option, quiet_option
 )
 
 
@@ -49,9 +47,9 @@ def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.storage.state_files import RETIRE_REQUEST
 
-    state_dir = _running_node(at)
+    state_dir = running_node(at)
     costs = announce_costs(state_dir, f"retire {member}", as_json=as_json)
-    answer = _ask(state_dir / RETIRE_REQUEST, member) | {"warnings": costs}
+    answer = ask_node(state_dir / RETIRE_REQUEST, member) | {"warnings": costs}
     outcome = [f"{_named(answer)} is retired", *_losses(answer), *_reached(answer)]
     if_unable = "so the wait goes on at {}, which may hold up seals"
     _print(answer, outcome, _doubts(answer, if_unable), as_json=as_json, quiet=quiet)
@@ -76,9 +74,9 @@ def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.storage.state_files import DENY_REQUEST
 
-    state_dir = _running_node(at)
+    state_dir = running_node(at)
     costs = announce_costs(state_dir, f"deny {member}", as_json=as_json)
-    answer = _ask(state_dir / DENY_REQUEST, f"deny {member}") | {"warnings": costs}
+    answer = ask_node(state_dir / DENY_REQUEST, f"deny {member}") | {"warnings": costs}
     outcome = [
         f"{_named(answer)} is denied; to undo this: p2pfl allow {answer['node'][:8]}",
         "what it has taught stays in the model, unless you go back with `p2pfl restore`",
@@ -111,7 +109,7 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.storage.state_files import DENY_REQUEST
 
-    answer = _ask(_running_node(at) / DENY_REQUEST, f"allow {member}")
+    answer = ask_node(running_node(at) / DENY_REQUEST, f"allow {member}")
     outcome = [f"{_named(answer)} is allowed, except by nodes that have it in their own --deny"]
     if not answer["was_denied"]:
         outcome.append("this node knew of no denial; an earlier one elsewhere is lifted too")
@@ -123,7 +121,8 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     _print(answer, outcome, doubts, as_json=as_json, quiet=quiet)
 
 
-def _ask(request: Path, question: str) -> dict[str, Any]:
+def ask_node(request: Path, question: str) -> dict[str, Any]:
+    """Ask the node in whose state directory `request` lies, and return its answer."""
     from p2pfl.storage.state_files import answer_of
 
     fix = "upgrade and restart it, or give another with --at"
@@ -147,7 +146,8 @@ def _print(
         echo(one_line(line), err=True)
 
 
-def _running_node(at: str | None) -> Path:
+def running_node(at: str | None) -> Path:
+    """Return the state directory of the running node that `--at` names, or of the only one."""
     from p2pfl.cli.resolve import is_running, own_state_dirs, path_of, path_text
 
     given = own_state_dirs() if at is None else [path_of(at, must_run=True)]

@@ -160,10 +160,14 @@ class DeviceConfig(NodeConfig):
         description="network interfaces or addresses to listen on, beside loopback, and for mDNS; "
         "empty means listening on all, and mDNS on the real ones",
     )
+    open: bool | None = Field(
+        None,
+        description="let anybody on the network read and join the swarm, without a key; by default "
+        "it is closed, and a state directory that has run open must be told which of the two",
+    )
     key_file: UserPath | None = Field(
         None,
-        description="file with the swarm's key; without it, or cert, anybody on "
-        "the network may join",
+        description="file with the swarm's key, as for a fleet; without it, the node makes one",
     )
     cert: UserPath | None = Field(
         None,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.cycle.pace import Pace
@@ -78,6 +79,7 @@ class Components(Protocol):
     checkpointer: Checkpointer
     mode: Mode
     current_run: Run | None
+    describe_keys: Callable[[], Mapping[str, Any]] | None
 
     @property
     def keeper(self) -> Keeping | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -221,6 +221,7 @@ class Node:
         check_throttle(config, learner.layout, monitor)
         self.keeps_models = models is not None and models.is_enabled
         self.has_sealer = asyncio.Event()
+        self.describe_keys: Callable[[], Mapping[str, Any]] | None = None
         drop_unusable_plan(config, learner, store, keeps_models=self.keeps_models)
         self.id, self.incarnation, self.config = node_id, incarnation, config
         self.layout, self.clock, self.started_at = learner.layout, clock, clock()

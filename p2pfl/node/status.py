@@ -262,6 +262,7 @@ def describe(node: Components) -> dict[str, Any]:
         "energy_j": node.throttle.energy_j,
         "fault_model": node.config.fault_model,
         "is_keyed": node.transport.authenticates,
+        "keys": node.describe_keys() if node.describe_keys else None,
         "suspended": node.trust.reputation.suspended(now),
         "denied": sorted(node.trust.denied),
         "refusals": member_status.refusals(node),

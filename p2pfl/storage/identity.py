@@ -5,6 +5,7 @@
     lock                      held while a node runs; contains the process id
     checkpoint*.safetensors   checkpoint_file.py
     journal.sqlite            journal.py
+    keyring.json              p2pfl/access/files.py
     protection.json           protection.py
     ledger-count.json         ledger_count.py
     namesake-*.json           state_files.py

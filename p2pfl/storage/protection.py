@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import logging
 import math
+import os
 import shutil
 from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
@@ -215,7 +216,8 @@ def protect(
     before = stored or _inferred(path)
     now = _of_start(config, access, budget, _pinned(roster, before.roster))
     marks = _marks(path, before)
-    losses = _losses(path, before, now, config, roster, marks, is_old=stored is None)
+    compared = before.model_copy(update={"tag": now.tag}) if access.is_successor else before
+    losses = _losses(path, compared, now, config, roster, marks, is_old=stored is None)
     losses += _rollback(path, budget)
     is_exposed = _EXPOSED in losses
     if not config.change_protection and (new := [one for one in losses if one.key not in accepted]):
@@ -294,6 +296,15 @@ def has_roster(path: Path) -> bool:
     """
     stored = _read(path)
     return stored is not None and stored.roster is not None
+
+
+def access_of(path: Path) -> str:
+    """What admitted members at the latest start in a state directory; see `Protection.access`.
+
+    Raises:
+        StateError: the file is damaged.
+    """
+    return (_read(path) or _inferred(path)).access if os.path.isdir(path) else "unknown"
 
 
 def certificate_of(path: Path) -> str | None:
@@ -407,7 +418,7 @@ def _losses(
     *,
     is_old: bool,
 ) -> list[Loss]:
-    losses = _access_losses(before, now, path) + _privacy_losses(before, now, config)
+    losses = _access_losses(before, now) + _privacy_losses(before, now, config)
     losses += _roster_losses(before.roster, roster)
     if is_old and roster is None and (path / QUESTIONS).exists():
         losses.append(Loss(_GOSSIPING, remedy="add --roster FILE"))
@@ -430,18 +441,19 @@ def _rollback(path: Path, budget: BudgetFile | Spending | None) -> list[Loss]:
     return [Loss(text, remedy="put back the newest ledger")]
 
 
-def _access_losses(before: Protection, now: Protection, path: Path) -> list[Loss]:
+def _access_losses(before: Protection, now: Protection) -> list[Loss]:
     if before.tag in (None, now.tag):
         return []
     had = f"was protected by the {before.access} of {before.tag}"
+    text = f"{had}, and this start would open its model to anybody on the network"
     if now.tag is not None:
         text = f"{had}, and this start would share its model under the {now.access} of {now.tag}"
+    if before.access == now.access:
         return [Loss(text, remedy=f"give the {before.access} of {before.tag}")]
-    options = before.options
-    if before.access == "key" and not (options and Path(options[1]).exists()):
-        options = "--join", str(path / INVITATION_FILE)
-    text = f"{had}, and this start would open its model to anybody on the network"
-    return [Loss(text, options, "" if options else "add --cert FILE")]
+    if before.access == "key":
+        return [Loss(text, remedy=f"leave out {'--cert' if now.tag else '--open'}")]
+    remedies = ["add --cert FILE"] * (not before.options) + ["leave out --open"] * (not now.tag)
+    return [Loss(text, before.options, " and ".join(remedies))]
 
 
 def _privacy_losses(before: Protection, now: Protection, config: DeviceConfig) -> list[Loss]:

@@ -182,11 +182,11 @@ async def test_the_journal_gives_away_a_folder_that_0_2_resumed_with_epsilon(fol
         await folder.run(epsilon=3)
 
 
-def test_a_joined_loop_is_refused_without_its_key(folder):
+def test_a_joined_loop_with_a_key_is_refused_an_open_swarm(folder):
     options = folder.local | {"quiet": True}
     p2pfl.join("s", np.ones(2), key=KEY, **options).close(sync=False)
     with pytest.raises(ProtectionError, match="change_protection=True"):
-        p2pfl.join("s", np.ones(2), **options)
+        p2pfl.join("s", np.ones(2), open=True, **options)
     p2pfl.join("s", np.ones(2), change_protection=True, **options).close(sync=False)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Container, Mapping
 
 from p2pfl.errors import ConfigError
@@ -48,3 +49,8 @@ def find_member(
     if found:
         raise ConfigError(f"'{word}' fits {listed}; give the id of one")
     raise ConfigError(f"this node knows no member '{word}'{listed and f', only {listed}'}")
+
+
+def name_tag(swarm: str) -> str:
+    """Return what a swarm with a key announces of its name; whoever guesses that can confirm it."""
+    return hashlib.sha256(f"p2pfl name 1 {swarm}".encode()).hexdigest()[:16]

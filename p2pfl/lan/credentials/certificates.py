@@ -422,6 +422,15 @@ class Credentials:
         """The shared TLS context for outbound connections."""
         return self._client
 
+    def rekey(self, swarm_key: SwarmKey) -> None:
+        """Take a swarm's new key, with new TLS contexts.
+
+        Raises:
+            ConfigError: see `_load`; no connection can be made then, under either key.
+        """
+        self.swarm_key, self.chain = swarm_key, issue(swarm_key, self.key.public)
+        self.__post_init__()
+
     def renew(self, now_wall: float) -> bool:
         """Reload the certificate if its file has changed; new connections then use it.
 

@@ -36,8 +36,8 @@ from p2pfl.lan.credentials.keys import (
     SwarmKey,
     decode,
     encode,
+    key_in,
     kind_of,
-    read_key_file,
 )
 from p2pfl.lan.credentials.secret_files import check_private
 from p2pfl.support.atomic_write import atomic_write
@@ -54,6 +54,7 @@ INVITATION_FILE = "invitation"
 ADDRESSES_MAX = 3
 """A few seed addresses suffice: gossip supplies the other members."""
 _UPDATE_EVERY_S = 5.0
+_KEY_TEXT_MAX = 4096
 
 STUDY_BYTES_MAX = 500_000
 """Of a study's text, with its task file."""
@@ -90,11 +91,13 @@ class Access:
         swarm_key: set in a keyed swarm.
         cert: the certificate file, in a strict swarm.
         tag: the swarm's public identifier; None in an open swarm.
+        is_successor: the key rightly follows the one with which the state directory last started.
     """
 
     swarm_key: SwarmKey | None = None
     cert: Path | None = None
     tag: str | None = None
+    is_successor: bool = False
 
     @classmethod
     def of(
@@ -205,7 +208,7 @@ class Invitation:
                 the key in its file.
         """
         file = None
-        if kind_of(given) is None and os.path.isfile(path := user_path(given)):
+        if kind_of(given) is None and _is_file_or_pipe(path := user_path(given)):
             file, given = path, _read_file(path)
         if kind_of(given) is not STUDY:
             found = cls._unpack(decode(INVITATION, given))
@@ -259,16 +262,6 @@ class Invitation:
         except OSError as error:
             log.warning("`p2pfl invite` cannot invite to this swarm: %s", error)
 
-    async def keep_current(self, state_dir: Path, seeds: Callable[[], Iterable[str]]) -> None:
-        """Save the invitation again whenever its best addresses change, until cancelled."""
-        kept = self
-        while True:
-            await asyncio.sleep(_UPDATE_EVERY_S)
-            addresses = tuple(seeds())[:ADDRESSES_MAX]
-            if set(addresses) != set(kept.addresses):
-                kept = replace(self, addresses=addresses)
-                await asyncio.to_thread(kept.keep, state_dir)
-
     def apply_to(self, config: DeviceConfig) -> DeviceConfig:
         """Return `config` with the invitation's swarm name and seed addresses.
 
@@ -321,6 +314,18 @@ class Invitation:
             )
 
 
+async def keep_current(
+    state_dir: Path, current: Callable[[], Invitation], kept: Invitation
+) -> None:
+    """Save an invitation again whenever its key or its best addresses change, until cancelled."""
+    while True:
+        await asyncio.sleep(_UPDATE_EVERY_S)
+        now = current()
+        if (now.key, set(now.addresses)) != (kept.key, set(kept.addresses)):
+            kept = now
+            await asyncio.to_thread(kept.keep, state_dir)
+
+
 def read_study_file(path: Path, what: str) -> str:
     """Read a study, its task file or an invitation; `what` names it in an error.
 
@@ -335,7 +340,11 @@ def read_study_file(path: Path, what: str) -> str:
     return read_user_text(path, what, STUDY_FILE_BYTES_MAX)
 
 
+def _is_file_or_pipe(path: Path) -> bool:
+    return os.path.exists(path) and not os.path.isdir(path)  # noqa: PTH110 (pathlib may raise)
+
+
 def _read_file(path: Path) -> str:
     """Return the invitation in a file: all of a study's, and of another only its own lines."""
     text = read_study_file(path, "invitation")
-    return text if kind_of(text) is STUDY else read_key_file(path)
+    return text if kind_of(text) is STUDY else key_in(text[:_KEY_TEXT_MAX], path)

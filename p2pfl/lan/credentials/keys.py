@@ -45,6 +45,7 @@ _TEXT_MAX = 2000
 _FILE_MAX = 4096
 _WRAPPED_LINES_MAX = 100
 _RFC_4648, _CROCKFORD = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
+LETTERS = _CROCKFORD
 _TO_CROCKFORD = str.maketrans(_RFC_4648, _CROCKFORD)
 _FROM_CROCKFORD = str.maketrans(_CROCKFORD, _RFC_4648)
 _LOOKALIKES = str.maketrans("OIL", "011")
@@ -131,6 +132,11 @@ def kind_of(text: str) -> Kind | None:
     return next((kind for kind in KINDS if bare.startswith(_normalise(kind.prefix))), None)
 
 
+def typed_letters(text: str) -> str:
+    """The letters of a text without a prefix, as `LETTERS` spells them."""
+    return _normalise(text).translate(_LOOKALIKES)
+
+
 def _normalise(text: str) -> str:
     """Upper case, without dashes, blanks, invisible characters and what a mail puts around it."""
     plain = unicodedata.normalize("NFKC", text[:_TEXT_MAX])
@@ -149,7 +155,11 @@ def read_key_file(path: Path) -> str:
     """
     if kind_of(str(path)) is not None:
         raise ConfigError("a key was given where the path of a key file is expected")
-    text = read_user_text(path, "key file", _FILE_MAX)
+    return key_in(read_user_text(path, "key file", _FILE_MAX), path)
+
+
+def key_in(text: str, path: Path) -> str:
+    """Do what `read_key_file` does with the text of that file, since a pipe can be read once."""
     lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
     if not lines:
         raise ConfigError(f"key file {path} holds no key; expected p2pfl-...")
@@ -234,7 +244,7 @@ class SwarmKey:
         """The encoded key."""
         return encode(self.kind, self.secret)
 
-    @property
+    @cached_property
     def tag(self) -> str:
         """The swarm's public identifier, 16 hex digits."""
         return tag_of(self.authority.public_key().public_bytes_raw())

@@ -3,7 +3,8 @@
 Each node is an instance of `_p2pfl._tcp.local.` whose TXT record holds protocol version, node id,
 swarm, layout digest and name. Incompatible nodes are reported too, so that the node can list them
 with the reason (PROTOCOL section 6). A swarm with a key announces its tag instead of its name; a
-peer with our tag is reported without a swarm name, which is compared on first contact.
+peer with our tag is reported without a swarm name, which is compared on first contact. It also
+announces a tag of its name, by which two swarms of one name notice each other.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ _FIELDS = {
     "layout": r"[0-9a-f]{8,64}",
     "swarm": VALID_NAME,
     "name": VALID_NAME,
+    "name_tag": r"[0-9a-f]{16}",
 }
 _KEYED = re.compile(r"key-[0-9a-f]{16}")
 
@@ -43,6 +45,7 @@ class Announcement:
         swarm: name of its swarm, or `keyed_name` if it has a key.
         layout: digest of its model's layout.
         version: the protocol version.
+        name_tag: of the swarm's name, if it has a key.
 
     Raises:
         ConfigError: a value cannot be announced.
@@ -53,6 +56,7 @@ class Announcement:
     swarm: str
     layout: str
     version: str
+    name_tag: str = ""
 
     def __post_init__(self) -> None:
         for key, value in self.record().items():
@@ -62,6 +66,7 @@ class Announcement:
     def record(self) -> dict[str, str]:
         """The TXT record."""
         who = {"v": self.version, "node": self.node, "swarm": self.swarm}
+        who |= {"name_tag": self.name_tag} if self.name_tag else {}
         return who | {"layout": self.layout, "name": self.name}
 
     def service(self, addresses: Sequence[str], port: int) -> AsyncServiceInfo:
@@ -102,7 +107,8 @@ def parse_record(
         return None
     swarm = fields.get("swarm")
     about = fields["node"], swarm, fields.get("layout"), fields["v"], fields.get("name")
-    return PeerAnnouncement(tuple(addresses), *about, is_keyed=is_keyed(swarm))
+    name_tag = fields.get("name_tag")
+    return PeerAnnouncement(tuple(addresses), *about, is_keyed=is_keyed(swarm), name_tag=name_tag)
 
 
 def _is_valid(key: str, value: str) -> bool:

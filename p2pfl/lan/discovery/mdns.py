@@ -45,6 +45,7 @@ from p2pfl.lan.discovery.announcement import (
     SERVICE,
     Announcement,
     is_keyed,
+    keyed_name,
     parse_record,
 )
 from p2pfl.lan.interfaces import (
@@ -105,6 +106,7 @@ class Mdns:
         # Changed name -> whether it was removed. Coalescing bounds memory if the reader is slow.
         self._changed: dict[str, bool] = {}
         self._has_changed = asyncio.Event()
+        self._has_new_key = False
 
     async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
         """Yield announcements until closed; closing sends an mDNS goodbye.
@@ -130,6 +132,19 @@ class Mdns:
                     log.log(level, "mDNS waits, peers are not found meanwhile: %s", error)
                 last_error = str(error)
                 await asyncio.sleep(self._poll_s)
+
+    def announced(self) -> Collection[PeerAnnouncement]:
+        """What is announced at present."""
+        return self._seen.values()
+
+    def announce_key(self, tag: str) -> None:
+        """Announce the swarm's new key, and report all peers again, since they compare anew."""
+        assert self._announcement is not None
+        self._announcement = replace(self._announcement, swarm=keyed_name(tag))
+        self._changed |= dict.fromkeys(self._seen.keys() - self._changed.keys(), False)
+        self._seen.clear()
+        self._has_new_key = True
+        self._has_changed.set()
 
     def _warn_if_missing(self) -> str:
         """Log and return a warning if a wanted interface does not exist yet."""
@@ -183,6 +198,7 @@ class Mdns:
             if not responders:
                 raise failure
             self._announced = service = self._service()
+            self._has_new_key = False
             if service is not None:
                 for responder in responders:
                     repeats = await responder.async_register_service(
@@ -240,6 +256,12 @@ class Mdns:
                     await self._has_changed.wait()
             self._has_changed.clear()
             changed, self._changed = self._changed, {}
+            if self._has_new_key and self._announced and (service := self._service()):
+                self._has_new_key, self._announced = False, service
+                for zeroconf in zeroconfs:
+                    zeroconf.registry.async_update(service)
+                _announce_again(zeroconfs, service)
+                announce_at = clock() + _ANNOUNCE_AGAIN_S
             if clock() >= polled + self._poll_s:
                 polled = clock()
                 for name in tuple(incomplete)[:REQUESTS_PER_POLL]:

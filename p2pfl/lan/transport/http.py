@@ -40,6 +40,7 @@ from p2pfl.core.wire.messages import Ack, Flow, Packet, Probe, Pull, ShareUpdate
 from p2pfl.errors import (
     ConfigError,
     PeerError,
+    PeerForeign,
     PeerTimeout,
     PeerUnreachable,
     UnknownMessageError,
@@ -62,6 +63,7 @@ from p2pfl.lan.transport.forward_proxy import ForwardProxy, ProxyError
 from p2pfl.lan.transport.listener import (
     BUFFER_BYTES,
     Ban,
+    Handover,
     Listener,
     Wall,
     abort,
@@ -126,6 +128,8 @@ class HttpTransport:
         proxy: for TLS connections to peers outside the LAN; set it before `serve`.
         is_banned: blocks TLS connections to and from a node; set it before `serve`. Packets of
             banned nodes are refused by the service.
+        mounts, handover: for a swarm whose key can change; set them before `serve`.
+        on_foreign: is given each address at which a node answers under another key.
         names: accepted `Host` names besides IP addresses and this device's name.
         relay_request: sends indirect probes; `request`, or a wrapper around it.
     """
@@ -147,7 +151,9 @@ class HttpTransport:
         self.is_banned: Ban = lambda _: False
         self.relay_request: Callable[[str, Packet, Callable[[int], Bytes]], Awaitable[Packet]]
         self.relay_request = self.request
-        self._mounts = tuple(mounts)
+        self.mounts = list(mounts)
+        self.handover: Handover | None = None
+        self.on_foreign: Callable[[str], None] = lambda _: None
         self._wall = wall
         self.names = {bind.lower()} - {""}
         self.proxy: ForwardProxy | None = None
@@ -162,6 +168,7 @@ class HttpTransport:
         self.address = public or self.listening
         self._session: aiohttp.ClientSession | None = None
         self._outgoing: Outgoing | None = None
+        self._listener: Listener | None = None
         tune_allocator()
 
     @property
@@ -173,18 +180,28 @@ class HttpTransport:
         """Close the listening sockets; idempotent."""
         self._sockets.close()
 
+    def end_connections(self) -> None:
+        """Close the connections in both directions, once the credentials have a new key."""
+        for side in (self._listener, self._outgoing):
+            if side is not None:
+                side.end_connections()
+
+    def _is_barred(self, node: str) -> bool:
+        return self.is_banned(node) or bool(self.handover and self.handover.is_locked_out(node))
+
     @asynccontextmanager
     async def serve(self, service: Service) -> AsyncIterator[None]:
         """Pass requests to `service` while the context is open."""
         app = web.Application(client_max_size=0)
-        trust = self.credentials, self._wall, self.is_banned
-        listener = Listener(service, self.limits, *trust)
+        trust = self.credentials, self._wall
+        listener = Listener(service, self.limits, *trust, self.is_banned, self.handover)
+        self._listener = listener
         handlers = _Handlers(service, self, listener)
         app.router.add_post("/v1/{kind:" + "|".join(wire.REQUESTS) + "}", handlers.message)
         app.router.add_get("/v1/status", handlers.status)
-        for mount in self._mounts:
+        for mount in self.mounts:
             mount(app, service, listener)
-        self._outgoing = Outgoing(*trust, self.proxy)
+        self._outgoing = Outgoing(*trust, self._is_barred, self.proxy)
         connect_s = _CONNECT_S if self.credentials is None else _CONNECT_TLS_S
         async with listener.serve(app, self._sockets):
             try:
@@ -199,7 +216,7 @@ class HttpTransport:
                 ) as self._session:
                     yield
             finally:
-                self._session = self._outgoing = None
+                self._session = self._outgoing = self._listener = None
 
     async def request(
         self,
@@ -262,6 +279,8 @@ class HttpTransport:
         except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
             drop_frames(error)
             found = connection_error(error)
+            if isinstance(found, PeerForeign):
+                self.on_foreign(address)
             raise type(found)(f"cannot connect to {address}: {found}") from None
         except (aiohttp.ClientError, OSError) as error:
             drop_frames(error)

@@ -8,6 +8,9 @@ An address is *known* once the service has accepted a packet from it, and then h
 connections. At the limit, the address furthest above its reserve loses one, so a device can use
 spare capacity but cannot starve others. Unknown IPv6 addresses count as one per /64 and link.
 
+A caller that names a key in its TLS server name gets a handshake under that key, if the node has
+it: an earlier one, or that of a pairing code. Such a connection serves only to hand a key over.
+
 Connections are closed when their certificate expires. A rejected connection only increments a fault
 counter: it is not logged and does not delay other peers.
 """
@@ -18,6 +21,7 @@ import asyncio
 import errno
 import ipaddress
 import logging
+import re
 import socket
 import time
 from collections import Counter
@@ -25,7 +29,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -44,6 +48,7 @@ from p2pfl.ports import Service
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials, PeerNode
+    from p2pfl.lan.credentials.keys import SwarmKey
 
 log = logging.getLogger(__name__)
 
@@ -86,17 +91,34 @@ _FIELDS, _FIELD_BYTES, _LINE_BYTES = 40, 4096, 1024
 _KEEPALIVE_S, _LINGER_S, _SHUTDOWN_S = 75.0, 2.0, 1.0
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _TLS_HANDSHAKE = b"\x16"
+_HELLO_BYTES = 2048
+_NAMED_KEY = re.compile(rb"([0-9a-f]{16})\.keys\.p2pfl")
 
 _EXPIRED = "its certificate expired after it connected"
 _READ_ONLY = "has a read-only certificate and cannot take part"
 _KEYED = (
-    "this node is in a swarm with a key: start yours with --key or --key-file, in a strict swarm "
-    "with --cert"
+    "this node is in a swarm with a key: start yours with --join and a code from `p2pfl pair`, or "
+    "with --key-file, in a strict swarm with --cert"
 )
 _NOT_HTTPS = (
     f"HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: {len(_KEYED) + 1}\r\n"
     f"Content-Type: text/plain\r\n\r\n{_KEYED}\n"
 ).encode()
+
+
+class Handover(Protocol):
+    """What a listener must know of a swarm whose key can change."""
+
+    def credentials_for(self, tag: str) -> Credentials | None:
+        """This node's credentials under the key with this tag; None if it has no such key."""
+
+    def is_locked_out(self, node: str) -> bool:
+        """Whether an id is refused under the current key too."""
+
+
+def server_name_for(tag: str) -> str:
+    """The TLS server name of a connection that hands a key over, under the key with this tag."""
+    return f"{tag}.keys.p2pfl"
 
 
 @dataclass(eq=False, slots=True)
@@ -112,6 +134,7 @@ class Connection:
         is_handed_over: the event loop owns the socket, and alone may close it.
         transport: None until the handshake is complete.
         peer: the identity in its certificate; None without TLS.
+        handover_key: the key under which it was made, if it serves only to hand a key over.
         has_requested: it has sent a complete request head.
         unread_bytes, unread_since: size of the write buffer, and when it last made progress.
     """
@@ -124,6 +147,7 @@ class Connection:
     is_handed_over: bool = False
     transport: asyncio.Transport | None = None
     peer: PeerNode | None = None
+    handover_key: SwarmKey | None = None
     has_requested: bool = False
     unread_bytes: int = 0
     unread_since: float = 0.0
@@ -166,6 +190,7 @@ class Listener:
         credentials: enable mutual TLS.
         wall: Unix seconds.
         is_banned: checked periodically for the owner of each certificate.
+        handover: None unless the swarm is keyed.
     """
 
     def __init__(
@@ -175,11 +200,13 @@ class Listener:
         credentials: Credentials | None,
         wall: Wall,
         is_banned: Ban,
+        handover: Handover | None = None,
     ) -> None:
         self._service = service
         self._wall = wall
         self._is_banned = is_banned
-        self._context = None if credentials is None else credentials.server_context()
+        self._credentials = credentials
+        self._handover = handover
         self._idle_timeout_s = limits.idle_timeout_s
         # twice the chunk timeout, so that the handler that sends a body times out first
         self._unread_s = 2 * transfer_timeout_s(CHUNK_BYTES, limits)
@@ -261,7 +288,7 @@ class Listener:
                     handshake = handshakes.create_task(
                         self._handshake(connection), name="handshake"
                     )
-                    connection.handshake = handshake if self._context else None
+                    connection.handshake = handshake if self._credentials else None
                     # runs even if the task is cancelled before it starts
                     handshake.add_done_callback(partial(_close_unless_open, connection))
                     admitted += 1
@@ -319,20 +346,21 @@ class Listener:
 
     async def _handshake(self, connection: Connection) -> None:
         """Attach a connection to its handler, after a TLS handshake if one is required."""
-        loop, handshake_s = asyncio.get_running_loop(), HANDSHAKE_S if self._context else None
+        loop, context = asyncio.get_running_loop(), None
         try:
             async with asyncio.timeout(HANDSHAKE_S):
-                if self._context is not None:
+                if self._credentials is not None:
                     await self._readiness.wait(connection.socket)
                     if not _speaks_tls(connection.socket):
                         raise WireError("spoke no TLS to a node that has a key")
+                    context = (self._named_by(connection) or self._credentials).server_context()
                 connection.is_handed_over = True
                 connection.transport, _ = await loop.connect_accepted_socket(
                     lambda: connection.handler,
                     connection.socket,
-                    ssl=self._context,
-                    ssl_handshake_timeout=handshake_s,
-                    ssl_shutdown_timeout=_SHUTDOWN_S if self._context else None,
+                    ssl=context,
+                    ssl_handshake_timeout=HANDSHAKE_S if context else None,
+                    ssl_shutdown_timeout=_SHUTDOWN_S if context else None,
                 )
             tls = connection.transport.get_extra_info("ssl_object")
             if tls is not None:
@@ -356,6 +384,25 @@ class Listener:
             self._service.on_malformed(join(connection.host, 0), fault)
         if connection.transport is not None:
             connection.close()
+
+    def _named_by(self, connection: Connection) -> Credentials | None:
+        """Return the credentials under the key that a caller's first message names, if any.
+
+        The name only chooses which authority the caller's certificate must be of.
+        """
+        hello = connection.socket.recv(_HELLO_BYTES, socket.MSG_PEEK)
+        if self._handover is None or (named := _NAMED_KEY.search(hello)) is None:
+            return None
+        if (credentials := self._handover.credentials_for(named[1].decode())) is not None:
+            connection.handover_key = credentials.swarm_key
+        return credentials
+
+    def end_connections(self) -> None:
+        """Close what was opened under the key before, except for what hands a key over."""
+        for connection in list(self._connections.values()):
+            if connection.handover_key is None:
+                del self._connections[connection.handler]
+                connection.close()
 
     # --- requests --------------------------------------------------------------------------------
 
@@ -386,10 +433,27 @@ class Listener:
             raise web.HTTPForbidden(text=f"{peer.node} {_READ_ONLY}\n")
         return await self._wait_for_rate(request)
 
-    async def _wait_for_rate(self, request: web.Request) -> str:
+    async def rate_limit_handover(self, request: web.Request) -> tuple[str, SwarmKey]:
+        """Like `rate_limit`, for a request for a key; also return the one that was shown.
+
+        Raises:
+            web.HTTPForbidden: as in `rate_limit_packet`, or it is banned, or has named no key.
+        """
+        connection = self._connections.get(request.protocol)
+        if not (connection and connection.handover_key and connection.peer):
+            raise web.HTTPForbidden
+        node = await self._wait_for_rate(request, is_handover=True)
+        if self._is_banned(node) or not connection.peer.takes_part:
+            raise web.HTTPForbidden
+        return node, connection.handover_key
+
+    async def _wait_for_rate(self, request: web.Request, *, is_handover: bool = False) -> str:
         """Wait for the rate limit; return the node id in the client's certificate."""
         connection = self._connections.get(request.protocol)
         peer = None if connection is None else connection.peer
+        if connection is not None and not is_handover and self._lacks_key(connection):
+            self._drop(connection, "is locked out, or has only a code or an earlier key")
+            connection = None
         if connection is not None and peer is not None and peer.is_expired(self._wall()):
             self._drop(connection, _EXPIRED)
             connection = None
@@ -402,7 +466,14 @@ class Listener:
         self._next_request_at[owner] = due + 1 / self._requests_per_s
         if due > now:
             await asyncio.sleep(due - now)
+            if request.protocol not in self._connections:  # as after a change of key
+                raise web.HTTPForbidden
         return "" if peer is None else peer.node
+
+    def _lacks_key(self, connection: Connection) -> bool:
+        if self._handover is None or connection.peer is None:
+            return connection.handover_key is not None
+        return bool(connection.handover_key) or self._handover.is_locked_out(connection.peer.node)
 
     def mark_known(self, request: web.Request) -> None:
         """Mark the request's address as known, after the service has accepted its packet."""

@@ -8,9 +8,10 @@ from __future__ import annotations
 import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import aiohttp
+from aiohttp.client_proto import ResponseHandler
 from aiohttp.connector import Connection
 from aiohttp.tracing import Trace
 
@@ -66,6 +67,15 @@ class Outgoing(ProxyConnector):
         self._sessions: WeakKeyDictionary[ssl.SSLObject, tuple[Chain, PeerNode]] = (
             WeakKeyDictionary()
         )
+        self._open: WeakSet[ResponseHandler] = WeakSet()
+
+    def end_connections(self) -> None:
+        """Abort all connections, after a change of key; new ones are made under the new key."""
+        assert self._credentials is not None
+        self._ssl = self._credentials.client_context()
+        for protocol in list(self._open):
+            if protocol.transport is not None and not protocol.transport.is_closing():
+                protocol.transport.abort()
 
     def peer(self, tls: ssl.SSLObject | None) -> PeerNode | None:
         """The authenticated peer of a TLS session."""
@@ -91,10 +101,14 @@ class Outgoing(ProxyConnector):
             tls = None if transport is None else transport.get_extra_info("ssl_object")
             if tls is None:
                 return connection
+            if tls.context is not self._credentials.client_context():  # begun under the key before
+                connection.close()
+                continue
             is_new = tls not in self._sessions
             try:
                 if is_new:
                     self._sessions[tls] = own, peer_node(tls)
+                    self._open.update([connection.protocol] if connection.protocol else [])
                 presented, peer = self._sessions[tls]
                 if self._is_banned(peer.node):
                     raise PeerUnreachable(f"{peer.node} {IS_BANNED}")

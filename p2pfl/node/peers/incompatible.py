@@ -16,6 +16,7 @@ from typing import NamedTuple
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
+from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.parameters import Layout
 from p2pfl.core.wire import VERSION, releases
 from p2pfl.core.wire.messages import NO_MODEL, Packet, Reason, Refused, mismatch
@@ -37,7 +38,7 @@ FIXES: Mapping[Reason, str] = {
     Reason.LAYOUT: "start both with the same TASK",
     Reason.VERSION: "install the newer p2pfl on both devices",
     Reason.UNREACHABLE: "`{doctor}` finds what blocks the connection, such as a firewall",
-    Reason.KEY: "if they belong together, start both with the same --key-file",
+    Reason.KEY: "if they belong together, run `p2pfl pair` at one, and give the other its code",
     Reason.SWARM: "if they belong together, start both with the same --swarm",
 }
 """The fix for each reason, by priority: problems within our own swarm come first."""
@@ -191,6 +192,8 @@ class Incompatible:
 
     def check(self, seen: PeerAnnouncement) -> Refused | None:
         """Return why an announced peer is incompatible, or None if it is compatible."""
+        if seen.swarm is not None and seen.name_tag not in (None, name_tag(self.swarm)):
+            return Refused(Reason.SWARM, f"its swarm is closed, with another name ({seen.swarm})")
         if seen.is_keyed and seen.swarm is not None:
             keys = "another key" if self.is_keyed else "a key, and this node has none"
             return Refused(Reason.KEY, f"its swarm has {keys} ({seen.swarm})")
@@ -336,4 +339,5 @@ def _similar_swarms(others: Mapping[str, IncompatiblePeer], swarm: str) -> str:
     """List other swarm names, most similar first, to reveal a typo."""
     names = {other.swarm for other in others.values() if other.reason is Reason.SWARM}
     shown = sorted(names, key=lambda name: (-_likeness(name, swarm), name))[:_SWARMS_SHOWN]
-    return ", ".join(f"'{name}'" for name in shown) + ", ..." * (len(names) > _SWARMS_SHOWN)
+    texts = (f"a closed one ({name})" if name.startswith("key-") else f"'{name}'" for name in shown)
+    return ", ".join(texts) + ", ..." * (len(names) > _SWARMS_SHOWN)

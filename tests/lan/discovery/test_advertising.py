@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import closing
+from dataclasses import replace
 from ipaddress import ip_network
 
 import pytest
@@ -58,7 +59,8 @@ async def test_the_invitation_takes_in_a_member_that_is_met_later(tmp_path, monk
     monkeypatch.setattr(invitation, "_UPDATE_EVERY_S", 0.01)
     first, file = Invitation("clinics", "ab" * 8, 10, addresses=(OWN,)), tmp_path / INVITATION_FILE
     seeds = [OWN]
-    async with background(keep=first.keep_current(tmp_path, lambda: seeds)):
+    keep = invitation.keep_current(tmp_path, lambda: replace(first, addresses=tuple(seeds)), first)
+    async with background(keep=keep):
         await asyncio.sleep(0.03)
         assert not file.exists(), "nothing has changed"
         seeds.append("hub.test:443")

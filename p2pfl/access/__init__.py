@@ -1,0 +1,14 @@
+"""How a keyed swarm gets its key, adds a device with a code, and locks one out while it trains.
+
+ring.py        the keys and for whom they are meant; how two of them merge. It does no I/O
+files.py       where a node and its user keep that ring
+choice.py      the key with which a node starts
+holder.py      a running node's ring, and who is entitled to it
+codes.py       the pairing codes that a node has given out
+calls.py       the two requests, for the ring and for pairing, over the swarm's mutual TLS
+spreading.py   whom a node calls, so that all members end under one key
+pairing.py     a new device redeems its code
+strangers.py   warns of a second swarm with the same name
+commands.py    answers `p2pfl pair` and `p2pfl lock-out`
+keeping.py     connects these to a node's transport, mDNS and files
+"""

@@ -1,0 +1,82 @@
+"""A running node's key ring, and who is entitled to it. It does no I/O itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Literal, TypeAlias
+
+from p2pfl.access.ring import LockOut, Member, Ring
+from p2pfl.errors import PeerError, WireError
+from p2pfl.lan.credentials.keys import SwarmKey
+
+Why: TypeAlias = Literal["locked out", "unlisted", "used", "expired", "cancelled"]
+
+
+class RefusedError(PeerError):
+    """A node gives no ring for an earlier key, or for a pairing code."""
+
+    def __init__(self, why: Why) -> None:
+        super().__init__(why)
+        self.why = why
+
+
+class KeyHolder:
+    """Changes a node's ring; it outlasts a node that is replaced for another model.
+
+    Args:
+        me, own: the node's id and its entry in the list.
+        new_key: makes a random key.
+
+    Attributes:
+        on_new_key: is called at once when the key has changed, to save and to use it.
+    """
+
+    def __init__(
+        self, me: str, own: Member, ring: Ring, new_key: Callable[[], SwarmKey] = SwarmKey.new
+    ) -> None:
+        self.me, self.own = me, own
+        self.ring = ring.with_members({me: own})
+        self.on_new_key: Callable[[], None] = lambda: None
+        self._new_key = new_key
+
+    def check(self, node: str, key: SwarmKey) -> None:
+        """Raise `RefusedError` unless an id that has shown a key may have the ring."""
+        if not self.ring.admits(node, key):
+            raise RefusedError("locked out" if node in self.ring.locked_out else "unlisted")
+
+    def merge(self, node: str, key: SwarmKey, theirs: Ring) -> None:
+        """Take the ring of a peer, which has shown a key.
+
+        Raises:
+            RefusedError: that peer is no member, or is none under the merged ring's key.
+            WireError: its ring cannot be one of this swarm.
+        """
+        self.check(node, key)
+        if not theirs.knows(key) or self.me in theirs.locked_out:
+            raise WireError("a key ring lacks the key of its connection, or its recipient")
+        self._take(self.ring.merged(theirs, node, self._new_key))
+        self.check(node, key if node not in self.ring.members else self.ring.key)
+
+    def follow(self, later: Ring | None) -> None:
+        """Take the ring that another node of this user has saved, if its key has replaced ours."""
+        if later and later.follows(self.ring) and self.me not in later.locked_out:
+            self._take(self.ring.merged(later, "", self._new_key))
+
+    def add(self, members: Mapping[str, Member]) -> None:
+        """List members that cannot list themselves; entries that are there stay as they are."""
+        self.ring = self.ring.with_members({**members, **self.ring.members})
+
+    def confirm(self, node: str, unlisted: Member) -> None:
+        """Note that a node has shown the current key; `unlisted` is its entry if it has none."""
+        member = self.ring.members.get(node, unlisted)
+        self.ring = self.ring.with_members({node: member.model_copy(update={"has_key": True})})
+
+    def change_key(self, keep: Collection[str], lost: Mapping[str, str]) -> None:
+        """Make a key for the members in `keep`, and lock out `lost`, names by id."""
+        out = {node: LockOut(name=name, by=self.me) for node, name in lost.items()}
+        self._take(self.ring.changed(self._new_key(), keep, out))
+
+    def _take(self, ring: Ring) -> None:
+        before, self.ring = self.ring, ring.with_members({self.me: self.own})
+        if ring.secret != before.secret:
+            self.on_new_key()

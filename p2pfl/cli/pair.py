@@ -1,0 +1,144 @@
+"""`p2pfl pair` and `p2pfl lock-out`: add a device to a closed swarm, or take one out."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+
+from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.output import echo
+from p2pfl.cli.retire import ask_node, at_option, running_node
+from p2pfl.storage.state_files import KEYS_REQUEST
+from p2pfl.support.text import one_line
+from p2pfl.support.units import list_text
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  p2pfl pair
+  p2pfl pair --at anna --json
+"""
+)
+@at_option
+@json_option
+def pair(at: str | None, as_json: bool) -> None:
+    """Print a code with which one more device joins the swarm of a running node.
+
+    Give it to that device with `p2pfl node TASK --join CODE`, or in Python with join=CODE. It is
+    good once, for ten minutes, while this node runs. Whoever uses it first becomes a member, so
+    keep it to yourself until then.
+    """
+    answer = _ask(running_node(at), verb="pair")
+    if as_json:
+        echo(json.dumps(answer))
+        return
+    echo(answer["code"])
+    echo(f"good once, for ten minutes. On the device that joins '{answer['swarm']}':", err=True)
+    echo(f"  p2pfl node TASK --join {answer['code']}", err=True)
+    if answer["addresses"]:
+        echo(f"where mDNS does not reach, add --peer {answer['addresses'][0]}", err=True)
+
+
+@click.command(
+    "lock-out",
+    epilog="""\b
+Examples:
+  p2pfl lock-out laptop
+  p2pfl lock-out laptop 3fa91c07 --at anna
+  p2pfl lock-out                              only changes the key
+""",
+)
+@click.argument("members", metavar="[MEMBER]...", nargs=-1)
+@at_option
+@json_option
+@quiet_option
+def lock_out(members: tuple[str, ...], at: str | None, as_json: bool, quiet: bool) -> None:
+    """Lock a lost device out, by changing the swarm's key while it trains.
+
+    MEMBER is its name or id, as `p2pfl status` shows them. All other members get the new key, those
+    that are away when they return. What the device has taught stays in the model. Old key files,
+    invitations and codes admit no new device any more.
+
+    On a terminal it first shows who will get the key, and asks. A thief may have added members;
+    name those too.
+    """
+    state_dir, shown = running_node(at), None
+    if sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
+        plan = _ask(state_dir, verb="foresee", members=members)
+        for line in _plan(plan):
+            echo(one_line(line), err=True)
+        click.confirm("Change the key?", abort=True, err=True)
+        members = tuple(one["node"] for one in plan["locked_out"])
+        shown = [one["node"] for one in plan["members"]]
+    answer = _ask(state_dir, verb="lock-out", members=members, shown=shown)
+    if as_json:
+        echo(json.dumps(answer))
+        return
+    for line in () if quiet else _outcome(answer):
+        echo(one_line(line))
+    for line in _doubts(answer):
+        echo(one_line(line), err=True)
+
+
+def _ask(state_dir: Path, **question: object) -> dict[str, Any]:
+    return ask_node(state_dir / KEYS_REQUEST, json.dumps(question))
+
+
+def _names(rows: Sequence[Mapping[str, str]]) -> str:
+    return list_text([f"{one['name']} ({one['node'][:8]})" for one in rows], len(rows))
+
+
+def _plan(plan: Mapping[str, Any]) -> Iterator[str]:
+    if plan["locked_out"]:
+        yield f"to be locked out: {_names(plan['locked_out'])}"
+    yield "the new key goes to:" if plan["members"] else "no other member gets the new key"
+    for one in plan["members"]:
+        yield f"  {one['name']} ({one['node'][:8]}), {one['state']}"
+    if plan["members"]:
+        yield "if you do not know one of them, answer no, and name it too"
+    yield from _exceptions(plan)
+
+
+def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
+    if answer["locked_out"]:
+        yield f"locked out: {_names(answer['locked_out'])}; what it has taught stays in the model"
+    yield f"the swarm has the new key {answer['tag']}"
+    if answer["confirmed"]:
+        yield f"confirmed by {_names(answer['confirmed'])}"
+    yield (
+        "old key files, invitations and certificates of `p2pfl page --prometheus` admit nobody "
+        "new; `p2pfl invite` prints the current key"
+    )
+    if answer["locked_out"] and answer["run_members"]:
+        yield f"this run needs {answer['run_members']} sites; `p2pfl retire` ends the wait for one"
+
+
+def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:
+    unable = {one["node"] for one in answer["unable"]}
+    if pending := [one for one in answer["unconfirmed"] if one["node"] not in unable]:
+        yield (
+            f"not yet confirmed by {_names(pending)}; each gets the key from any member that has "
+            "it, and `p2pfl status` names it until then"
+        )
+    yield from _exceptions(answer)
+
+
+def _exceptions(answer: Mapping[str, Any]) -> Iterator[str]:
+    if answer["unable"]:
+        yield (
+            f"{_names(answer['unable'])} cannot take a new key, with p2pfl 0.17 or in robust mode, "
+            "and stays with whoever has the old one; upgrade it, or start it with a new invitation"
+        )
+    if answer["left_out"]:
+        yield f"no key goes to {_names(answer['left_out'])}, as it is denied, retired or brand new"
+    if answer["on_this_device"]:
+        yield (
+            f"{_names(answer['on_this_device'])} runs under your own account on this device, where "
+            "it can read the new key; only its id is locked out"
+        )
