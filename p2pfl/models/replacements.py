@@ -42,6 +42,7 @@ class Replacements:
         self._store = store
         self._executor = executor
         self._unwritten: list[tuple[Checkpoint, str]] = []
+        self._refused: tuple[Checkpoint, str] | None = None
         self._writing = asyncio.Lock()
         self._last = last
 
@@ -50,17 +51,30 @@ class Replacements:
         self._unwritten.append((model, cause))
 
     async def flush(self) -> None:
-        """Write the models of `add`, or wait until that is done."""
+        """Write the models of `add`, or wait until that is done.
+
+        Of those that the disk refuses, the most trained waits in memory for the next call.
+        """
         async with self._writing:
+            if self._refused is not None and not await self.write(self._refused[0]):
+                (model, cause), self._refused = self._refused, None
+                self.tell(model.provenance, cause)
             while self._unwritten:
                 model, cause = self._unwritten[0]
                 if fault := await self.write(model):
-                    text = f"{cause} has replaced this node's, which is not kept: {fault}"
-                    self._node.recorder.notice("replaced", text)
-                    log.warning("%s", text)
+                    self._on_fault(model, cause, fault)
                 else:
                     self.tell(model.provenance, cause)
                 del self._unwritten[0]  # only now, since a shutdown may cancel the write
+
+    def _on_fault(self, model: Checkpoint, cause: str, fault: str) -> None:
+        fate = "is not kept"
+        most_steps = -1 if self._refused is None else steps_of(self._refused[0].age)
+        if self._store.is_enabled and steps_of(model.age) > most_steps:
+            self._refused, fate = (model, cause), "waits in memory until the disk takes it"
+        text = f"{cause} has replaced this node's, which {fate}: {fault}"
+        self._node.recorder.notice("replaced", text)
+        log.warning("%s", text)
 
     async def write(self, model: Checkpoint) -> str:
         """Write a model that is given up; return why that has failed, if it has."""

@@ -47,6 +47,7 @@ class Checkpointer:
     provenance: Callable[[], Awaitable[Provenance]]
     complete: Callable[[Checkpoint], Awaitable[Checkpoint]]
     failure: str = ""
+    _written: int = 0
     _is_saving: bool = False
     _is_wanted: bool = False
     _has_large_moments: bool = False
@@ -106,9 +107,12 @@ class Checkpointer:
             state_bytes = await self.executor(self._write, self.store, saved)
         except OSError as error:
             self.failure = error.strerror or str(error)
-            self.recorder.fault("checkpoint", f"not written, the previous one is intact: {error}")
+            # the count sets a new failure apart from the repeats of one that had ended
+            before = f"the previous one is intact ({self._written} written since the start)"
+            self.recorder.fault("checkpoint", f"not written, {before}: {error}")
             return 0
         self.failure = ""
+        self._written += 1
         return state_bytes
 
     def _learners_state(self) -> State:
