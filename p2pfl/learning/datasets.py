@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import NoSamplesError, TaskError
 from p2pfl.learning.validation import Arrays, checked_data
-from p2pfl.support.files import open_nonblocking
+from p2pfl.support.files import open_nonblocking, user_path
 from p2pfl.support.wall_clock import is_set
 
 log = logging.getLogger(__name__)
@@ -120,7 +120,7 @@ def load_npz(path: str | Path, x: str = "x", y: str = "y") -> Arrays:
         TaskError: no such file, not an `.npz`, an array is missing or made of Python objects, or
             the data are not acceptable (`checked_data`).
     """
-    path = Path(path)
+    path = user_path(path)
     try:
         with open_nonblocking(path) as file:
             return _read_npz(file, str(path), x, y)
@@ -145,7 +145,7 @@ def load_folder(folder: str | Path, max_age_days: float = math.inf) -> Arrays:
     if math.isfinite(max_age_days) and not is_set(time.time()):
         log.warning("max_age_days cannot tell which files are old; set this device's clock")
     parts: list[Arrays] = []
-    for path in sorted(Path(folder).glob("*.npz")):
+    for path in sorted(user_path(folder).glob("*.npz")):
         try:
             if time.time() - path.stat().st_mtime > max_age_days * 86_400:
                 continue

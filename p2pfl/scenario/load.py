@@ -31,7 +31,7 @@ from p2pfl.scenario.spec.labels import vertex_indices
 from p2pfl.scenario.spec.matching import Match, match_vertices
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.scenario.spec.setting import names_table
-from p2pfl.support.files import read_bounded
+from p2pfl.support.files import read_bounded, user_path
 from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name, parse_toml
 from p2pfl.topology_files import load_labels, load_rule
 
@@ -204,7 +204,7 @@ def node_settings(scenario: Scenario) -> dict[str, Any]:
 
 
 def _find_file(text: str) -> Path:
-    path, known = Path(text), files_by_name("scenarios", ".toml")
+    path, known = user_path(text), files_by_name("scenarios", ".toml")
     is_path = path.suffix.lower() == ".toml" or path.suffix == ".py"
     if is_path and isfile(path):
         return path
@@ -293,4 +293,7 @@ def _resolve_tables(task: dict[str, Any], folder: Path) -> None:
 
 
 def _beside(folder: Path, name: Any, is_there: Callable[[Path], bool] = isfile) -> Any:
-    return str(folder / name) if isinstance(name, str) and is_there(folder / name) else name
+    if not isinstance(name, str):
+        return name
+    path = folder / user_path(name)
+    return str(path) if is_there(path) else name

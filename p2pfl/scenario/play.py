@@ -23,6 +23,7 @@ from p2pfl.scenario.own_code import is_running_code, run_code
 from p2pfl.scenario.result import Result
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
+from p2pfl.support.files import user_path
 
 __all__ = ["Director", "Run", "Show", "expected_s", "fault", "play"]
 
@@ -88,7 +89,7 @@ def run_for_script(
     if engine not in ("virtual", "processes"):
         raise ConfigError(f"engine is {engine!r}, expected 'virtual' or 'processes'")
     is_shown = engine == "processes" if progress is None else progress
-    path = None if folder is None else Path(folder)
+    path = None if folder is None else user_path(folder)
     title = f"{scenario.name}, {scenario.nodes} nodes, seed {scenario.seed}"
     console = Console(stderr=True, quiet=not is_shown, markup=False, emoji=False)
     with progress_display(console, title) as show:

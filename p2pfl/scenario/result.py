@@ -7,7 +7,6 @@ import os
 from collections import Counter
 from dataclasses import dataclass
 from importlib.util import find_spec
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -19,6 +18,7 @@ from p2pfl.scenario.output.tables import series
 from p2pfl.scenario.output.wording import data_texts
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.trace import Presence, Trace
+from p2pfl.support.files import user_path
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -72,7 +72,7 @@ class Result:
         _require("matplotlib", "a plot")
         from p2pfl.scenario.plots import plot_run
 
-        return plot_run(self.trace, None if path is None else Path(path))
+        return plot_run(self.trace, None if path is None else user_path(path))
 
     def graph(
         self, since: float = 0.0, until: float = math.inf, *, labels: bool = False

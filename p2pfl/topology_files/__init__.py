@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.topology import EDGES, RULES, Rule, edges, parse_rule, with_parameter
 from p2pfl.errors import ConfigError
-from p2pfl.support.files import read_bounded
+from p2pfl.support.files import read_bounded, user_path
 from p2pfl.support.text import nfc
 from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name, parse_toml
 
@@ -69,7 +69,7 @@ def load_labels(text: str, nodes_max: float = NODES_MAX) -> Mapping[str, str]:
 
 
 def _located(text: str) -> Path:
-    path = Path(text)
+    path = user_path(text)
     if not isfile(path) and path.parent in (Path(), Path("topologies")):
         return files_by_name("topologies", path.suffix.lower()).get(path.stem, path)
     return path
