@@ -1,10 +1,15 @@
 """A leading `~` is the home directory in every path that a user gives."""
 
+import click
 import pytest
 
 from p2pfl.build import config_from_options
+from p2pfl.cli import cli
+from p2pfl.cli.options import UserPath
+from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.support.files import user_path
+from tests.cli.commands import output
 
 
 @pytest.fixture
@@ -43,3 +48,29 @@ def test_a_node_does_not_begin_anew_beside_its_state_in_a_folder_named_tilde(hom
         configured(state_dir="~/kitchen")
     misplaced.rename(home / "kitchen")
     assert configured(state_dir="~/kitchen").state_dir == str(home / "kitchen")
+
+
+def commands(group):
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        yield from commands(command) if isinstance(command, click.Group) else [command]
+
+
+def test_every_path_of_every_command_has_the_one_type():
+    keys = {*DeviceConfig.model_fields, *TableConfig.model_fields}
+    plain = [
+        f"{command.name} {param.opts[0]}"
+        for command in commands(cli)
+        for param in command.params
+        if isinstance(param.type, click.Path) or param.metavar in ("FILE", "DIR")
+        if not isinstance(param.type, UserPath)
+        if isinstance(param.type, click.Path) or param.name not in keys
+    ]
+    assert plain == []
+
+
+def test_a_command_expands_a_tilde_that_the_shell_has_left(home):
+    output("key", "new", "--out=~/swarm.key")
+    assert (home / "swarm.key").is_file()
+    assert "tag" in output("key", "show", "--key-file=~/swarm.key")

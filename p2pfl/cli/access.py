@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfl.cli.options import combine
+from p2pfl.cli.options import UserPath, combine
 from p2pfl.errors import ConfigError, StateError
 
 if TYPE_CHECKING:
@@ -29,9 +29,16 @@ observer_options = combine(
         help="Interface or address to search on (repeatable); all real ones if not given.",
     ),
     click.option("--key", metavar="TEXT", help=KEY_HELP),
-    click.option("--key-file", metavar="FILE", help="File with the swarm's key."),
-    click.option("--cert", metavar="FILE", help="Strict swarm: certificate of a node here."),
-    click.option("--state-dir", metavar="DIR", help="State directory of a node here, for its key."),
+    click.option("--key-file", type=UserPath(), metavar="FILE", help="File with the swarm's key."),
+    click.option(
+        "--cert", type=UserPath(), metavar="FILE", help="Strict swarm: certificate of a node here."
+    ),
+    click.option(
+        "--state-dir",
+        type=UserPath(),
+        metavar="DIR",
+        help="State directory of a node here, for its key.",
+    ),
 )
 """Options of read-only commands: the interfaces, and the arguments of `observer`."""
 

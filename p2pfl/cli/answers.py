@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import combine
+from p2pfl.cli.options import UserPath, combine
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError, SumError
 from p2pfl.support import shell
@@ -38,7 +38,7 @@ quiet_option = click.option("--quiet", is_flag=True, help="Do not say for whom i
 sheet_options = combine(
     click.option(
         "--out",
-        type=click.Path(path_type=Path),
+        type=UserPath(path_type=Path),
         help="Also write the table: .html for a word processor, .csv or .tsv for a spreadsheet.",
     ),
     click.option("--tsv", "as_tsv", is_flag=True, help="Print it with tabs, for the clipboard."),
@@ -79,7 +79,7 @@ class Output:
             echo((for_terminal or sheet).text())
         if self.out is not None:
             check_new(self.out, overwrite=self.overwrite)  # days may have passed
-            write_new(self.out, _file(sheet, self.out.suffix.lower()))
+            write_new(self.out, _file(sheet, self.out.suffix.lower()), private=False)
             echo(f"wrote {self.out}", err=True)
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import UserPath, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.support import shell
 from p2pfl.support.units import size_text
@@ -30,7 +30,7 @@ Examples:
     "--out",
     required=True,
     metavar="DIR",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     help="The folder to write; it keeps the other models that it has.",
 )
 @click.option("--image-model", metavar="NAME", help=_NAME_HELP)

@@ -7,7 +7,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl.cli.models import choice_notes, describe_model, warn_if_untrained
+from p2pfl.cli.models import check_trained, choice_notes, describe_model
 from p2pfl.cli.new_files import check_new, write_new
 from p2pfl.cli.options import require_packages
 from p2pfl.cli.output import echo
@@ -54,6 +54,8 @@ def export_onnx(
             f"{source} was not trained on a table; export it as .safetensors, load that into the "
             "task's module, and give this to torch.onnx.export"
         )
+    if saved.chosen is not None:
+        check_trained(source, saved.chosen, model)
     predictor = predictor_of(saved, source)
     further = _further_values(predictor, levels)
     conversion = Conversion(predictor, further)
@@ -66,7 +68,6 @@ def export_onnx(
     own = _on_own_rows(checker, source, unit, notes)
     write_new(out, file)
     if saved.chosen is not None:
-        warn_if_untrained(source, saved.chosen)
         notes += choice_notes(source, saved.chosen, model)
     spec = predictor.spec
     if as_json:

@@ -11,13 +11,13 @@ import click
 
 from p2pfl.cli.export_onnx import export_onnx
 from p2pfl.cli.models import (
+    check_trained,
     choice_notes,
     describe_model,
     model_option,
     state_dir_argument,
-    warn_if_untrained,
 )
-from p2pfl.cli.options import allow_code, json_option, missing_packages, quiet_option
+from p2pfl.cli.options import UserPath, allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
@@ -41,7 +41,7 @@ Example:
   pytest test_my_task.py
 """
 )
-@click.argument("path", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument("path", type=UserPath(dir_okay=False, path_type=Path))
 @click.option("--numpy", "kind", flag_value="numpy", help="A model in numpy; never needs torch.")
 @click.option("--torch", "kind", flag_value="torch", default=True, help="A torch module (default).")
 @click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
@@ -78,7 +78,7 @@ Examples:
 """
 )
 @state_dir_argument
-@click.argument("out", type=click.Path(path_type=Path))
+@click.argument("out", type=UserPath(path_type=Path))
 @model_option
 @click.option("--mine", is_flag=True, help="Fine-tune it on this device's data first.")
 @click.option(
@@ -90,13 +90,16 @@ Examples:
     help="OUT is a folder for from_pretrained of transformers or peft.",
 )
 @click.option(
-    "--task", metavar="FILE", help="The node's task file, which --mine and --pretrained run."
+    "--task",
+    type=UserPath(),
+    metavar="FILE",
+    help="The node's task file, which --mine and --pretrained run.",
 )
 @click.option(
     "--levels",
     multiple=True,
     metavar="FILE",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     help="For .onnx: a table with rare values of categories, to list in OUT. Repeatable.",
 )
 @allow_code
@@ -150,6 +153,10 @@ def export(
 
     tuned: list[Personal] = []
 
+    def check(found: CheckpointFile) -> None:
+        if not (mine or found.layout.is_opaque):  # --mine trains it; the other has its own error
+            check_trained(state_dir, found, model)
+
     def run_task(found: CheckpointFile) -> Checkpoint:
         from p2pfl.build import load_task, task_config
         from p2pfl.learning.data.scaling import Scaling
@@ -187,16 +194,17 @@ def export(
 
     is_quick = not (mine or pretrained) and _size(state_dir) < _LARGE_BYTES
     with progress_note("exporting the model", quiet=quiet or is_quick):
-        state_files.request_export(state_dir)
+        state_files.request_export(state_dir, model)
         if not pretrained:
             change = run_task if mine else None
             found = exporting.export(
-                state_dir, out, model=model, overwrite=overwrite, change=change
+                state_dir, out, model=model, overwrite=overwrite, check=check, change=change
             )
         elif out.is_file() or (out.exists() and not overwrite):
             raise ConfigError(f"{out} exists; give another name, or --overwrite for a folder")
         else:
             found = choose_model(state_dir, model)
+            check(found)
             is_described = BLUEPRINT in found.saved.learner and not (mine or task)
             saved = rebuild_loop(found) if is_described else run_task(found)
             exporting.write_provenance(out, exporting.fine_tuned(found, saved) if mine else found)
@@ -207,7 +215,6 @@ def export(
     facts["contributors"] = dict(found.saved.provenance.contributors)
     if model or found.saved.provenance.contributors or found.saved.provenance.denied_trainers:
         text += f"\n{describe_model(found)}"
-    warn_if_untrained(state_dir, found)
     notes = choice_notes(state_dir, found, model)
     facts["notes"] = notes
     text += "".join(f"\nnote: {note}" for note in notes)

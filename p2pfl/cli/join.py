@@ -14,10 +14,11 @@ import click
 from p2pfl.cli.config_options import config_options
 from p2pfl.cli.help_sections import JoinCommand
 from p2pfl.cli.join_page import open_page, stop_when_stdin_closes
-from p2pfl.cli.new_files import check_new
+from p2pfl.cli.new_files import check_new, overwrite_option
 from p2pfl.cli.node import OPTIONS, exit_now, run_here
-from p2pfl.cli.options import PARTIAL, json_option, quiet_option, read_config
+from p2pfl.cli.options import PARTIAL, UserPath, json_option, quiet_option, read_config
 from p2pfl.cli.output import confirm, echo
+from p2pfl.cli.report_file import ReportFile
 from p2pfl.cli.unattended import run_unattended
 from p2pfl.config import OPTIONS_IN_TABLES
 from p2pfl.config.configuring import parse_override, put
@@ -44,21 +45,28 @@ Examples:
   p2pfl join                                                     in a browser
 """,
 )
-@click.argument("invitation", required=False, type=click.Path(path_type=Path))
-@click.argument("data", required=False, type=click.Path(path_type=Path))
+@click.argument("invitation", required=False, type=UserPath(path_type=Path))
+@click.argument("data", required=False, type=UserPath(path_type=Path))
 @click.option("--name", metavar="SITE", help="Which of the study's sites this is.")
 @click.option("--check", "only_check", is_flag=True, help="Only show what joining would mean.")
 @click.option("--approve", metavar="DIGEST", help="Approve the study with this digest, unasked.")
 @click.option(
     "--out",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     help="The report to write at the end. Default: report.html, or a new name beside that.",
 )
+@overwrite_option
 @click.option(
     "--stay", is_flag=True, help="With secure sums, go on after the questions that the study lists."
 )
 @config_options(*(option for option in OPTIONS if option[0] != "--name"))
-@click.option("--config", "config_file", metavar="FILE", help="TOML file with this site's options.")
+@click.option(
+    "--config",
+    "config_file",
+    type=UserPath(),
+    metavar="FILE",
+    help="TOML file with this site's options.",
+)
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Set any key of it.")
 @json_option
 @quiet_option
@@ -70,6 +78,7 @@ def join(
     only_check: bool,
     approve: str | None,
     out: Path | None,
+    overwrite: bool,
     stay: bool,
     config_file: str | None,
     settings: tuple[str, ...],
@@ -89,7 +98,7 @@ def join(
     Without arguments, it opens a page on which all this is done in a browser.
     """
     if invitation is None:
-        if only_check or approve or out or as_json:
+        if only_check or approve or out or overwrite or as_json:
             raise ConfigError("--check, --approve, --out and --json need an INVITATION; give one")
         if stay or quiet or verbose:
             echo(
@@ -108,7 +117,11 @@ def join(
         if out.suffix.lower() not in (".html", ".htm"):
             raise ConfigError(f"--out {out}: a report is .html")
         check_new(out, overwrite=True)
+    elif overwrite:
+        raise ConfigError("--overwrite is for the report of --out; add that")
     study, invited = read_invitation(invitation)
+    report = ReportFile(out, study.digest, overwrite)
+    report.check()
     approve = approve and approve.strip().lower()
     if approve is not None and approve.partition("-")[0] != study.digest:
         raise ConfigError(
@@ -128,13 +141,13 @@ def join(
     if study.method == "sums":
         from p2pfl.cli.study_sums import StudySums
 
-        sums = StudySums(out, stays=stay, quiet=quiet, verbose=verbose)
+        sums = StudySums(report, stays=stay, quiet=quiet, verbose=verbose)
         code = run_here(
             checked.config, checked.prepare, quiet=quiet, verbose=verbose, attend=sums.attend
         )
         exit_now(code or sums.exit_status)
     code = run_here(checked.config, checked.prepare, quiet=quiet, verbose=verbose)
-    exit_now(_write_report(checked, out, quiet=quiet, is_partial=code == PARTIAL) or code)
+    exit_now(_write_report(checked, report, quiet=quiet, is_partial=code == PARTIAL) or code)
 
 
 def _own_settings(
@@ -208,7 +221,7 @@ def _screen_lines(screen: Screen, width: int) -> Iterator[str]:
 
 
 def _write_report(
-    checked: Checked, out: Path | None, *, quiet: bool, is_partial: bool = False
+    checked: Checked, file: ReportFile, *, quiet: bool, is_partial: bool = False
 ) -> int:
     """Write the report if the run has ended; return the exit status that its result calls for."""
     from p2pfl.build.next_run import finished_run
@@ -238,10 +251,8 @@ def _write_report(
             return 0
         if not quiet:
             echo(f"The report is that of run {earlier.number}, which ended on {earlier.day}.")
-    if out is None:
-        out = Path("report.html")
-        if out.exists():  # it may be another study's
-            out = Path(f"report-{seal.model_id}.html")
+    # an earlier run's report.html stays
+    out = file.choose(seal.model_id, replaces_default=False)
     try:
         context = click.get_current_context()
         context.invoke(report, source=state_dir, out=out, overwrite=True, quiet=quiet)

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import state_dirs
-from p2pfl.cli.options import F, json_option
+from p2pfl.cli.options import F, UserPath, json_option
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.core.generations import generation_of, steps_of
+from p2pfl.errors import ConfigError
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text, size_text
 
@@ -41,7 +42,7 @@ def saved_node_argument(
     return click.argument(
         name,
         metavar=metavar,
-        type=click.Path(path_type=str),
+        type=UserPath(path_type=str),
         callback=resolved,
         shell_complete=state_dirs,
     )
@@ -229,20 +230,27 @@ def describe_provenance(name: str, provenance: Provenance, *, has_score: bool = 
     return ", ".join(parts)
 
 
-def warn_if_untrained(state_dir: Path, found: CheckpointFile) -> None:
-    """Warn on standard error, whatever the options, since such a model looks like any other."""
+def check_trained(state_dir: Path, found: CheckpointFile, choice: str | None) -> None:
+    """Stop at an untrained model, which looks like any other; warn of one that was asked for.
+
+    Raises:
+        ConfigError: it is untrained, and `choice` is None.
+    """
     from p2pfl.core.results.provenance import REPLACED
     from p2pfl.fleet.restore_rules import is_untrained
     from p2pfl.storage.kept_models import list_models
 
     if not is_untrained(found.saved.age):
         return
-    text = "warning: this model is untrained, as the swarm has taken no step on it"
+    text = "this model is untrained, as the swarm has taken no step on it"
     for model in list_models(state_dir).models:  # the newest first
         if model.reason == REPLACED and not is_untrained(model.provenance.age):
             text += f"; --model {model.id} takes the last trained one that was replaced"
             break
-    echo(text, err=True)
+    if choice is None:
+        name = found.about["chosen_as"]
+        raise ConfigError(f"{text}; let it train, or take it all the same with --model {name}")
+    echo(f"warning: {text}", err=True)
 
 
 def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:

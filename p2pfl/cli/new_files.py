@@ -24,12 +24,16 @@ def check_new(path: Path, *, overwrite: bool, inputs: tuple[Path, ...] = ()) -> 
         raise ConfigError(f"there is no folder {path.parent} to write {path.name} to; make it")
 
 
-def write_new(path: Path, data: bytes) -> None:
-    """Write it atomically, or raise `ConfigError`."""
+def write_new(path: Path, data: bytes, *, private: bool = True) -> None:
+    """Write it atomically, or raise `ConfigError`.
+
+    Args:
+        private: only this user may read it. False is for a file that holds no row and no model.
+    """
     from p2pfl.support.atomic_write import atomic_write
 
     try:
-        with atomic_write(path) as file:
+        with atomic_write(path, private=private) as file:
             file.write(data)
     except OSError as error:
         raise ConfigError(f"cannot write {path}: {error.strerror}") from None

@@ -13,7 +13,7 @@ import aiohttp
 import click
 
 from p2pfl.cli.access import KEY_FIX, observer_options
-from p2pfl.cli.options import interruptible, json_list_option, running_node_argument
+from p2pfl.cli.options import UserPath, interruptible, json_list_option, running_node_argument
 from p2pfl.cli.output import echo, open_in_browser
 from p2pfl.cli.resolve import credentials_for, find_running
 from p2pfl.cli.trust import write_secret
@@ -60,7 +60,7 @@ Examples:
 @click.option(
     "--out",
     metavar="FILE",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     help="With --prometheus and a swarm's key: new file for Prometheus's client certificate.",
 )
 def page(

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import tasks
-from p2pfl.cli.options import FloatRange, json_option
+from p2pfl.cli.new_files import check_new, overwrite_option
+from p2pfl.cli.options import FloatRange, UserPath, json_option
 from p2pfl.cli.output import echo, progress_note
 from p2pfl.errors import ConfigError, TaskError
 
@@ -41,13 +42,14 @@ Examples:
 )
 @click.option(
     "--out",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     default="peek.png",
     show_default=True,
     help="The picture, if the records are images. It shows some of them.",
 )
+@overwrite_option
 @json_option
-def peek(task: str, epsilon: float, out: Path, as_json: bool) -> None:
+def peek(task: str, epsilon: float, out: Path, overwrite: bool, as_json: bool) -> None:
     """Show what a neighbour could read of the training data of TASK, without and with --epsilon.
 
     Two attacks run in the simulator, against a slow device that sends its model after every step.
@@ -60,6 +62,8 @@ def peek(task: str, epsilon: float, out: Path, as_json: bool) -> None:
         echo(text, err=as_json)
 
     attacked, readings, results = Peek(find_task(task, allow_code=True)), {}, list[Any]()
+    if _picture_shape(attacked):
+        check_new(out, overwrite=overwrite)
     say(f"attack: {_ATTACK}")
     for level in (None, epsilon) if attacked.target else ():
         for name, neighbour in _NEIGHBOURS.items():
@@ -85,13 +89,21 @@ def peek(task: str, epsilon: float, out: Path, as_json: bool) -> None:
         echo(json.dumps({"attack": _ATTACK, "results": results}))
 
 
+def _picture_shape(attacked: Peek) -> tuple[int, ...] | None:
+    """Return the shape of the records if they are images."""
+    from p2pfl.scenario.sim_engine.peek import image_shape
+
+    if attacked.target is None or attacked.columns:
+        return None
+    return image_shape(attacked.target.shape)
+
+
 def _show(attacked: Peek, readings: Mapping[str, Reading], out: Path) -> str:
     """Draw images and name the file, or else format a table."""
-    from p2pfl.scenario.sim_engine.peek import draw, image_shape, side_by_side
+    from p2pfl.scenario.sim_engine.peek import draw, side_by_side
 
-    assert attacked.target is not None
-    shape, lines = image_shape(attacked.target.shape), []
-    if shape and not attacked.columns:
+    lines = []
+    if shape := _picture_shape(attacked):
         try:
             draw(side_by_side(readings, _IMAGES), shape, out)
         except ImportError:

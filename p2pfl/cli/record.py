@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import partitions, state_dirs, tasks
-from p2pfl.cli.options import allow_code, json_option, layout_of, read_config
+from p2pfl.cli.options import UserPath, allow_code, json_option, layout_of, read_config
 from p2pfl.cli.output import echo, progress_note, table_lines
 from p2pfl.errors import ConfigError, TaskError
 from p2pfl.support import shell
@@ -63,7 +63,7 @@ Files in FOLDER:
 @click.argument(
     "state_dirs",
     nargs=-1,
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     metavar="STATE_DIR...",
     shell_complete=state_dirs,
 )
@@ -85,7 +85,7 @@ Files in FOLDER:
     "--config",
     "config_file",
     metavar="FILE",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     help="The TOML file the nodes were started with; keys set in it are not estimated.",
 )
 @click.option("--from", "since", metavar="TIME", callback=_parse_time, help=_FROM)
@@ -95,7 +95,7 @@ Files in FOLDER:
     metavar="FOLDER",
     default=_OUT,
     show_default=True,
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     help="Folder for the scenario file.",
 )
 @click.option("--name", metavar="NAME", help="Name of the scenario; default: the swarm's name.")

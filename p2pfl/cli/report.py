@@ -9,7 +9,7 @@ import click
 
 from p2pfl.cli.models import model_option, saved_node_argument
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import UserPath, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import json_text, one_line
@@ -27,7 +27,7 @@ Examples:
 @saved_node_argument("source", "MODEL")
 @click.option(
     "--out",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     help="The .html file to write. Default: report.html, and with --json none.",
 )
 @model_option
@@ -61,7 +61,7 @@ def report(
         raise ConfigError(f"the model '{model}' is not sealed; leave out --model to get the result")
     made = make_report(saved, source, time.time())
     if out is not None:
-        write_new(out, render(made).encode())
+        write_new(out, render(made).encode(), private=False)
     has_failed = made.verification.status == "failed"
     if as_json:
         echo(json_text(made.as_json()))

@@ -40,6 +40,7 @@ from p2pfl.storage.identity import (
 )
 from p2pfl.storage.state_files import noted_in
 from p2pfl.support import shell
+from p2pfl.support.files import user_path
 from p2pfl.support.text import nfc
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ def state_dir_of(
     Raises:
         ConfigError: several nodes have that name.
     """
-    folder = Path(os.path.expanduser(which))  # noqa: PTH111 (pathlib raises for an unknown user)
+    folder = user_path(which)
     is_folder = bool(which) and os.path.isdir(folder)
     here = [folder] if is_folder and _is_state_dir(folder) else []
     named, services = _named(nfc(which), swarm), _named(nfc(which), swarm, SERVICE_STATES)
@@ -142,13 +143,13 @@ def path_of(given: str, *, must_run: bool = False) -> Path:
     Raises:
         ConfigError: as `state_dir_of`.
     """
-    found = None if os.path.isfile(given) else state_dir_of(given, must_run=must_run)
-    return found or Path(given)
+    found = None if os.path.isfile(user_path(given)) else state_dir_of(given, must_run=must_run)
+    return found or user_path(given)
 
 
 def as_path(state_dir: str | Path) -> str:
     """A word for a state directory that cannot be taken for a node's name."""
-    path = Path(os.path.expanduser(state_dir))  # noqa: PTH111
+    path = user_path(state_dir)
     return str(path) if path.anchor else f".{os.sep}{path}"
 
 

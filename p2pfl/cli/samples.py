@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import UserPath, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
 from p2pfl.support import shell
@@ -42,7 +42,7 @@ Examples:
   p2pfl samples tickets --text
 """
 )
-@click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default="samples")
+@click.argument("folder", type=UserPath(file_okay=False, path_type=Path), default="samples")
 @click.option("--images", is_flag=True, help="Write folders of handwritten digits instead.")
 @click.option("--text", is_flag=True, help="Write tables of support tickets instead.")
 @overwrite_option
@@ -119,7 +119,7 @@ def _write(files: Mapping[Path, bytes], overwrite: bool) -> None:
     for path in files:
         check_new(path, overwrite=overwrite)
     for path, data in files.items():
-        write_new(path, data)
+        write_new(path, data, private=False)
 
 
 def _show_commands(chosen: _Samples, folder: Path) -> None:

@@ -18,6 +18,7 @@ from p2pfl.cli.completion import scenarios, tasks
 from p2pfl.cli.options import (
     INTERRUPTED,
     FloatRange,
+    UserPath,
     allow_code,
     interruptible,
     json_result_option,
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
 _out = click.option(
     "--out",
     metavar="DIR",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     help="New folder for all files. Default: runs/NAME-TIME.",
 )
 _quiet = click.option("--quiet", is_flag=True, help="Show no progress and no table.")
@@ -356,7 +357,7 @@ Example:
   p2pfl replay churn
 """
 )
-@click.argument("folder", type=click.Path(exists=True, file_okay=False, path_type=Path))
+@click.argument("folder", type=UserPath(exists=True, file_okay=False, path_type=Path))
 @allow_code
 @json_result_option
 @click.option("--quiet", is_flag=True, help="Show no progress.")

@@ -13,7 +13,7 @@ import click
 
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.config_options import EMBEDDING_OPTIONS, FORMAT_OPTIONS, config_options
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import UserPath, json_option, quiet_option
 from p2pfl.cli.output import echo, table_lines
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
@@ -38,7 +38,7 @@ Examples:
 """
 )
 @click.argument("models", metavar="MODEL...", nargs=-1, required=True, shell_complete=state_dirs)
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=UserPath(path_type=Path))
 @click.option("--label", metavar="COLUMN", help="The true values. Default: as in training.")
 @click.option(
     "--group",

@@ -12,11 +12,11 @@ import click
 
 from p2pfl.cli.config_options import BACKBONE_OPTIONS, FORMAT_OPTIONS, config_options
 from p2pfl.cli.models import (
+    check_trained,
     choice_notes,
     describe_model,
     model_option,
     saved_node_argument,
-    warn_if_untrained,
 )
 from p2pfl.cli.options import FloatRange, quiet_option
 from p2pfl.cli.output import echo
@@ -104,7 +104,7 @@ def serve(
     models = ModelSource(source, model, embedders_for(source, config, quiet=True))
     chosen = models.model.saved.chosen
     if chosen is not None:
-        warn_if_untrained(source, chosen)
+        check_trained(source, chosen, model)
     for note in choice_notes(source, chosen, model) if chosen and not quiet else ():
         echo(f"note: {note}", err=True)
     bytes_max = round(max_mb * 1e6)

@@ -14,7 +14,7 @@ import click
 from p2pfl.cli import answers
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.new_files import check_new
-from p2pfl.cli.options import json_option, running_node_argument
+from p2pfl.cli.options import UserPath, json_option, running_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.support import system
@@ -50,7 +50,7 @@ Examples:
 @click.option(
     "--mistakes",
     metavar="FILE",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     help="Write the site's rows that the model gets most wrong to this HTML file, instead.",
 )
 @answers.question_option

@@ -11,7 +11,7 @@ import click
 
 from p2pfl.cli.config_options import READING_OPTIONS, config_options
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import UserPath, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
@@ -28,14 +28,14 @@ Examples:
   p2pfl study study.toml                          check it, show its digest
 """
 )
-@click.argument("source", metavar="DATA", type=click.Path(path_type=Path))
+@click.argument("source", metavar="DATA", type=UserPath(path_type=Path))
 @click.option("--sites", metavar="NAME,NAME", help="The sites that are to take part.")
 @click.option("--name", metavar="WORD", help="The study's name. Default: that of the label.")
 @click.option("--purpose", metavar="TEXT", help="What the study is for; every site reads this.")
 @click.option("--contact", metavar="TEXT", help="Whom a site can ask about it.")
 @click.option(
     "--out",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     default="study.toml",
     show_default=True,
     help="The file to write.",
@@ -89,7 +89,7 @@ def study(
         parse_study(whole, str(out))
     except ConfigError as error:  # a draft may lack the sites, or the classes of other sites
         to_do = f"it is not complete yet ({error}); edit it"
-    write_new(out, text.encode())
+    write_new(out, text.encode(), private=False)
     if as_json:
         echo(json.dumps({"file": str(out), "digest": study_digest(whole), "notes": draft.notes}))
     elif not quiet:

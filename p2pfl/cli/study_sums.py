@@ -11,7 +11,6 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, cast
 from p2pfl.build import banner, state_path
 from p2pfl.cli.new_files import write_new
 from p2pfl.cli.output import echo
+from p2pfl.cli.report_file import ReportFile
 from p2pfl.cli.roster_news import RosterNews
 from p2pfl.cli.typed_lines import TypedLines, has_terminal
 from p2pfl.errors import ConfigError, StateError
@@ -30,7 +30,6 @@ from p2pfl.products.sums.rules.calls import is_call
 from p2pfl.products.sums.rules.roll_call import Standing
 from p2pfl.products.tables.sums.sheet import wrapped
 from p2pfl.support import shell
-from p2pfl.support.files import read_bounded
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:
@@ -64,7 +63,6 @@ class StudySums:
     """Attends a site's node until the study's questions have ended.
 
     Args:
-        out: the report; None chooses a name.
         stays: go on after that, for further questions. A study that lists none always does.
 
     Attributes:
@@ -73,9 +71,9 @@ class StudySums:
 
     _folder: QuestionsFolder
 
-    def __init__(self, out: Path | None, *, stays: bool, quiet: bool, verbose: bool) -> None:
+    def __init__(self, report: ReportFile, *, stays: bool, quiet: bool, verbose: bool) -> None:
         self.exit_status = 0
-        self._out = out
+        self._report = report
         self._stays = stays
         self._quiet = quiet
         self._verbose = verbose
@@ -174,20 +172,20 @@ class StudySums:
             if not (answer.is_superseded or (self._quiet and answer.record.has_result)):
                 self._say(f"\n{_text_of(answer)}\n")
         if not all(one.is_superseded for one in answers):
-            await self._write_report(status.study)
+            await self._write_report()
 
-    async def _write_report(self, study: str) -> None:
-        self._out = self._out or _free_name(study)
+    async def _write_report(self) -> None:
+        out = self._report.choose(self._report.study[:8], replaces_default=True)
         page = await asyncio.to_thread(answers_page, self._folder)
         try:
-            await asyncio.to_thread(write_new, self._out, page.encode())
+            await asyncio.to_thread(write_new, out, page.encode(), private=False)
         except ConfigError as error:
             self.exit_status = _NO_RESULT
             self._tell(
                 [f"warning: {error}; the results are kept, so join again with another --out"]
             )
         else:
-            self._tell([] if self._quiet else [f"wrote {self._out}"])
+            self._tell([] if self._quiet else [f"wrote {out}"])
 
     async def _ask(self, prompt: _Prompt | None) -> None:
         if self._typed is None:
@@ -291,12 +289,3 @@ def _text_of(answer: Answer) -> str:
         return "\n".join([*dating, answer.sheet.text()])
     title = f"Question {answer.record.number}: {answer.record.words[0]}"
     return "\n".join([*dating, *map(wrapped, (title, *answer.lines))])
-
-
-def _free_name(study: str) -> Path:
-    """Return report.html, unless that is the report of something else."""
-    usual = Path("report.html")
-    with suppress(OSError, ValueError):
-        if not usual.exists() or f"Study {study} ".encode() in read_bounded(usual):
-            return usual
-    return Path(f"report-{study[:8]}.html")

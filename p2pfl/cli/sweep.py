@@ -17,6 +17,7 @@ from p2pfl.cli.completion import scenarios
 from p2pfl.cli.options import (
     INTERRUPTED,
     StopSignals,
+    UserPath,
     allow_code,
     json_result_option,
     require_packages,
@@ -92,7 +93,7 @@ Files in DIR:
 @click.option(
     "--out",
     metavar="DIR",
-    type=click.Path(file_okay=False, path_type=Path),
+    type=UserPath(file_okay=False, path_type=Path),
     help="Folder for all files; default: sweeps/NAME-DIGEST, which the same sweep reuses.",
 )
 @allow_code

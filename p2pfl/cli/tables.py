@@ -19,14 +19,14 @@ from p2pfl.cli.config_options import (
     config_options,
 )
 from p2pfl.cli.models import (
+    check_trained,
     choice_notes,
     describe_model,
     model_option,
     saved_node_argument,
-    warn_if_untrained,
 )
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import json_option, quiet_option
+from p2pfl.cli.options import UserPath, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
@@ -51,9 +51,9 @@ Examples:
 """
 )
 @saved_node_argument("source", "MODEL")
-@click.argument("table", type=click.Path(path_type=Path))
+@click.argument("table", type=UserPath(path_type=Path))
 @click.option(
-    "--out", type=click.Path(path_type=Path), help="A .csv or .tsv file. Default: standard output."
+    "--out", type=UserPath(path_type=Path), help="A .csv or .tsv file. Default: standard output."
 )
 @click.option(
     "--threshold",
@@ -103,6 +103,8 @@ def predict(
             raise ConfigError(f"--out {out}: predictions are written as .csv or .tsv")
         check_new(out, overwrite=overwrite, inputs=(table,))
     saved = read_model(source, model)
+    if saved.chosen is not None:
+        check_trained(source, saved.chosen, model)
     config = _table_config(options)
     if config.embedding_cache is None and os.access(source / EMBEDDINGS, os.W_OK):
         config = config.model_copy(update={"embedding_cache": str(source / EMBEDDINGS)})
@@ -124,7 +126,6 @@ def predict(
         count = count_text(len(unreadable), "row")
         echo(f"warning: no prediction for {count}: {list_text(unreadable, _SHOWN_FILES)}", err=True)
     if saved.chosen is not None:
-        warn_if_untrained(source, saved.chosen)
         notes += choice_notes(source, saved.chosen, model)
     for note in () if quiet else notes:
         echo(f"note: {note}", err=True)
@@ -168,10 +169,10 @@ Examples:
   p2pfl spec state                            what a swarm agreed on
 """
 )
-@click.argument("sources", metavar="TABLE...", nargs=-1, required=True, type=click.Path())
+@click.argument("sources", metavar="TABLE...", nargs=-1, required=True, type=UserPath())
 @click.option(
     "--out",
-    type=click.Path(path_type=Path),
+    type=UserPath(path_type=Path),
     default="spec.toml",
     show_default=True,
     help="The file to write.",
@@ -215,7 +216,7 @@ def spec(
         found = found.as_version_1()
         if found.version != 1:
             raise ConfigError("a spec of version 1 has no images or texts; omit --spec-version")
-    write_new(out, spec_text(found.for_privacy() if private else found).encode())
+    write_new(out, spec_text(found.for_privacy() if private else found).encode(), private=False)
     if as_json:
         facts = {"file": str(out), "label": found.label.name, "columns": found.kinds}
         echo(json.dumps(facts | {"warnings": warnings}))

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.completion import rules
-from p2pfl.cli.options import json_option
+from p2pfl.cli.new_files import check_new, overwrite_option
+from p2pfl.cli.options import UserPath, json_option
 from p2pfl.cli.output import echo, make_console, progress_note
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import json_text
@@ -66,10 +67,11 @@ Examples:
 )
 @click.option(
     "--out",
-    type=click.Path(dir_okay=False, path_type=Path),
+    type=UserPath(dir_okay=False, path_type=Path),
     metavar="FILE.png",
-    help="The picture, replaced if it exists; default: topology-RULE-N.png, here.",
+    help="The picture; default: topology-RULE-N.png, here.",
 )
+@overwrite_option
 @json_option
 @click.option("--no-picture", is_flag=True, help="Draw nothing; needs no matplotlib.")
 @click.option("--quiet", is_flag=True, help="Print no progress notes.")
@@ -77,6 +79,7 @@ def show(
     rule_or_file: str,
     nodes: int | None,
     out: Path | None,
+    overwrite: bool,
     as_json: bool,
     no_picture: bool,
     quiet: bool,
@@ -100,6 +103,7 @@ def show(
         echo("no picture: matplotlib is not installed; pip install matplotlib", err=True)
     elif not no_picture:
         path = _picture_path(out, name, len(members))
+        check_new(path, overwrite=overwrite)
     quiet = quiet or len(members) < _LARGE
     with progress_note(f"measuring {len(members):,} nodes", quiet=quiet):
         measured = shape(rule, members)

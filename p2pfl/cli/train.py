@@ -11,7 +11,7 @@ import click
 from p2pfl.cli import answers
 from p2pfl.cli.models import state_dir_argument
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
-from p2pfl.cli.options import FloatRange, json_option
+from p2pfl.cli.options import FloatRange, UserPath, json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
 from p2pfl.support import shell
@@ -41,7 +41,7 @@ Examples:
     help="The sums of gradients. Default: up to 100, and with --epsilon 30.",
 )
 @answers.question_option
-@click.option("--out", type=click.Path(path_type=Path), help="Also write it as .safetensors.")
+@click.option("--out", type=UserPath(path_type=Path), help="Also write it as .safetensors.")
 @overwrite_option
 @json_option
 @answers.quiet_option

@@ -19,7 +19,14 @@ import click
 from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import node_names, state_dirs, swarms
 from p2pfl.cli.new_files import overwrite_option
-from p2pfl.cli.options import FloatRange, combine, json_list_option, json_option, require_empty
+from p2pfl.cli.options import (
+    FloatRange,
+    UserPath,
+    combine,
+    json_list_option,
+    json_option,
+    require_empty,
+)
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials import certificates, keys
@@ -28,11 +35,15 @@ from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_user_text
 from p2pfl.support.text import nfc, one_line, printable
 
-_PATH = click.Path(path_type=Path)
-_OUT = click.Path(dir_okay=False, path_type=Path)
+_PATH = UserPath(path_type=Path)
+_OUT = UserPath(dir_okay=False, path_type=Path)
 
 _ADMISSION_KEY = click.option(
-    "--key-file", required=True, metavar="FILE", help="admission.key of `p2pfl key new --strict`."
+    "--key-file",
+    required=True,
+    type=UserPath(),
+    metavar="FILE",
+    help="admission.key of `p2pfl key new --strict`.",
 )
 
 
@@ -233,7 +244,12 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
 
 @key.command()
 @click.option("--key", "text", metavar="TEXT", help=KEY_HELP)
-@click.option("--key-file", metavar="FILE", help="File with the swarm's key, or admission.key.")
+@click.option(
+    "--key-file",
+    type=UserPath(),
+    metavar="FILE",
+    help="File with the swarm's key, or admission.key.",
+)
 @click.option("--qr", is_flag=True, help="Print the key itself as a QR code.")
 @json_option
 def show(text: str | None, key_file: str | None, qr: bool, as_json: bool) -> None:
@@ -272,7 +288,9 @@ Examples:
     metavar="HOST:PORT",
     help="For a study: a member that all sites can reach. Repeatable.",
 )
-@click.option("--key-file", metavar="FILE", help="For a study: use this key, not a new one.")
+@click.option(
+    "--key-file", type=UserPath(), metavar="FILE", help="For a study: use this key, not a new one."
+)
 @overwrite_option
 @_node_options
 @_qr_option

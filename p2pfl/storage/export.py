@@ -40,6 +40,7 @@ def export(
     *,
     model: str | None = None,
     overwrite: bool = False,
+    check: Callable[[CheckpointFile], None] | None = None,
     change: Callable[[CheckpointFile], Checkpoint] | None = None,
 ) -> CheckpointFile:
     """Export a model of a state directory, with its parameter names and shapes.
@@ -53,6 +54,7 @@ def export(
         out: ends in `.safetensors` or `.npz`.
         model: `latest`, `shared`, `best` or an id; None is the swarm's result.
         overwrite: whether an existing `out` may be replaced.
+        check: may refuse the chosen model before anything is written.
         change: gives the model to write in place of the checkpoint's.
 
     Returns:
@@ -78,11 +80,13 @@ def export(
         if not out.parent.is_dir():
             raise ConfigError(f"there is no directory {out.parent} to write {out.name} to; make it")
         found = choose_model(state_dir, model)
+        if check is not None:
+            check(found)
         if change is not None:
             found = fine_tuned(found, change(found))
         arrays = whole_model(state_dir, found)
         about = export_metadata(found)
-        with atomic_write(out) as file:
+        with atomic_write(out, private=True) as file:
             if out.suffix.lower() == ".npz":
                 _write_npz(file, arrays, about)
             else:
@@ -117,7 +121,7 @@ def write_provenance(folder: Path, found: CheckpointFile) -> None:
         ConfigError: it cannot be written.
     """
     try:
-        with atomic_write(folder / "p2pfl.json") as file:
+        with atomic_write(folder / "p2pfl.json", private=True) as file:
             about = {"format": "p2pfl-provenance-1", **export_metadata(found)}
             file.write(json.dumps(about, indent=2).encode())
     except OSError as error:

@@ -278,27 +278,34 @@ def request_export(directory: Path, choice: str | None = None) -> None:
         choice: the model that will be read. One that is chosen by its id is on the disk already.
 
     Raises:
-        SaveError: the disk refuses the node's model, so the stored one is out of date.
+        SaveError: the node does not answer or cannot save, so the stored model may be out of date.
     """
+    from p2pfl.storage.checkpoint_file import newest
     from p2pfl.storage.kept_models import list_models
 
     if choice and choice.lower() in {model.id for model in list_models(directory).models}:
         return
-    failed, has_failed = (directory / REQUEST).with_suffix(_FAILED), False
+    failed, why = (directory / REQUEST).with_suffix(_FAILED), ""
+    full = (
+        f"the node cannot write its model to {directory}, whose disk is full or faulty; free some "
+        "space and repeat this"
+    )
     try:
         if not is_in_use(directory):
             return
         failed.unlink(missing_ok=True)
-        if not ask_node(directory / REQUEST):
-            log.warning("the node does not answer; its latest checkpoint is exported")
-        has_failed = failed.exists()
+        if ask_node(directory / REQUEST):
+            why = full if failed.exists() else ""
+        elif (found := newest(directory, training=False)) and found.saved.is_last:
+            # it has ended and its program holds the lock, or it is still starting
+            log.warning("the node does not answer; the checkpoint of its last stop is taken")
+        else:
+            why = f"the node in {directory} does not answer; repeat this once it runs or has ended"
     except OSError as error:  # a reader without the right to write takes what is there
-        has_failed = error.errno in (errno.ENOSPC, errno.EDQUOT)
-    if has_failed:
+        why = full if error.errno in (errno.ENOSPC, errno.EDQUOT) else ""
+    if why:
         raise SaveError(
-            f"the node cannot write its model to {directory}, whose disk is full or faulty; free "
-            "some space and repeat this, or give --model with the id of an older one from "
-            f"`p2pfl models {directory}`"
+            f"{why}, or give --model with the id of an older model from `p2pfl models {directory}`"
         )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import secrets
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -32,13 +32,16 @@ def atomic_write(
         path: the destination.
         keep: backup name for an existing `path`. Between the two renames only `keep` exists; hard
             links would close that gap, but phones and memory cards often lack them.
-        private: create the file with mode 0600.
+        private: create the file with mode 0600. Otherwise it gives others no right that the file
+            which it replaces has denied them.
 
     Raises:
         OSError: writing failed; the old content is under `path` or `keep`.
     """
     temporary = path.with_name(TEMPORARY.replace("*", secrets.token_hex(8)))
     mode = 0o600 if private else 0o666
+    with suppress(OSError):
+        mode &= path.stat().st_mode | 0o600
     try:
         with open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
             inherit_owner(file.fileno(), path)

@@ -176,10 +176,7 @@ def test_a_picture_that_cannot_be_drawn_is_refused_with_a_way_out(
 ) -> None:
     assert "expected a name that ends in .png" in refused("show", "ring", "--out", "a.jpg")
     assert "exclude each other" in refused("show", "ring", "--out", "a.png", "--no-picture")
-    assert refused("show", "ring", "--out", "no/a.png") == (
-        f"{Path('no/a.png')}: cannot be written: No such file or directory; "
-        "give another --out, or --no-picture"
-    )
+    assert "there is no folder no to write a.png to" in refused("show", "ring", "--out", "no/a.png")
     monkeypatch.setattr(module, "find_spec", lambda _: None)
     needs = "needs matplotlib, which is not installed; pip install matplotlib"
     assert needs in refused("show", "ring", "--out", "a.png")

@@ -10,7 +10,7 @@ from p2pfl.fleet.costs import of_beginning, of_losing
 from p2pfl.learning.numpy_learner import SoftmaxRegression
 from tests.absence.test_absences import X, Y
 from tests.build.test_arriving_data import until
-from tests.cli.commands import p2pfl
+from tests.cli.commands import p2pfl, refusal
 from tests.node.sites import GOAL, Private, start_host
 from tests.node.swarm import Quadratic, virtual
 
@@ -106,7 +106,7 @@ async def test_deny_warns_first_even_if_quiet_and_still_denies(tmp_path, monkeyp
 
 
 @pytest.mark.slow
-async def test_a_spent_swarm_begins_anew_with_a_warning_and_so_does_an_export(
+async def test_a_spent_swarm_begins_anew_with_a_warning_and_an_export_is_refused(
     tmp_path, monkeypatch
 ):
     monkeypatch.chdir(tmp_path)
@@ -117,8 +117,8 @@ async def test_a_spent_swarm_begins_anew_with_a_warning_and_so_does_an_export(
         assert re.match("warning: .*no budget is left.*\nthe swarm begins anew", done.output)
         assert done.output.count("budget does not begin anew") == 1
         await until(lambda: ben.status()["generation"] == 1)
-        warning = (await run("export", "./anna", "after.npz", "--quiet")).stderr
-        assert "this model is untrained" in warning
-        trained = re.search(r"--model (\w+) takes", warning)[1]
+        refused = await asyncio.to_thread(refusal, "export", "./anna", "after.npz")
+        assert "this model is untrained" in refused
+        trained = re.search(r"--model (\w+) takes", refused)[1]
         assert (await run("export", "./anna", "old.npz", "--model", trained)).stderr == ""
-        assert "is untrained" in (await run("export", "./ben", "other.npz")).stderr
+        assert "is untrained" in await asyncio.to_thread(refusal, "export", "./ben", "other.npz")

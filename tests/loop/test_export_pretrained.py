@@ -9,6 +9,7 @@ import p2pfl
 from p2pfl.errors import ConfigError
 from p2pfl.learning.pytorch import blueprint, weights
 from p2pfl.ports import BLUEPRINT, pack_json, unpack_json
+from p2pfl.support.system import is_open_to_others
 from tests.loop.test_swarm import LOCAL
 from tests.test_models import export
 
@@ -124,6 +125,8 @@ def test_an_adapter_comes_with_its_base_unless_that_is_the_published_one(tmp_pat
     model = train(make())
     export("state", "out", "--pretrained")
     assert (tmp_path / "out/model.safetensors").exists() == has_base
+    written = [tmp_path / "out", *(tmp_path / "out").iterdir()]
+    assert not any(is_open_to_others(path.stat().st_mode) for path in written)
     for loaded in (load("out"), peft.AutoPeftModelForCausalLM.from_pretrained("out")):
         torch.testing.assert_close(loaded.eval()(TOKENS).logits, model(TOKENS).logits)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from itertools import pairwise
 
 import numpy as np
@@ -20,6 +21,7 @@ from p2pfl.storage.checkpoint_file import Checkpoints
 from p2pfl.storage.identity import StateDir
 from p2pfl.storage.kept_models import ModelDirectory, choose_model, list_models
 from tests.cli.commands import json_output, output, refusal
+from tests.platforms import needs_posix
 
 LAYOUT = Layout((Entry("w", (1000,)),))
 BOTH = {"a" * 32: "anna", "b" * 32: "ben\x1b[2J"}
@@ -164,10 +166,32 @@ def test_restore_doubts_a_best_model_that_0_14_may_have_chosen_anew(state):
 @pytest.mark.parametrize(
     ("age", "warns"), [(0, True), (1, False), (age_of(1, 1), True), (age_of(1, 2), False)]
 )
-def test_an_export_of_an_untrained_model_warns(tmp_path, age, warns):
+def test_an_untrained_model_is_exported_only_by_name(tmp_path, age, warns):
     Disk(tmp_path).add("latest", age)
-    said = output("export", tmp_path, tmp_path / "model.npz", "--quiet")
+    out = tmp_path / "model.npz"
+    if warns:
+        assert "this model is untrained" in refusal("export", tmp_path, out)
+        assert not out.exists()
+    said = output("export", tmp_path, out, "--quiet", *["--model", "latest"] * warns)
     assert said.startswith("warning: this model is untrained") == warns
+
+
+@needs_posix
+def test_an_export_is_private_also_where_it_replaces_a_public_file(state, tmp_path):
+    (out := tmp_path / "model.npz").touch(0o644)
+    output("export", state, out, "--overwrite")
+    assert out.stat().st_mode & 0o777 == 0o600
+
+
+def test_an_export_fails_if_the_running_node_does_not_answer(tmp_path, monkeypatch):
+    monkeypatch.setattr(state_files, "_SILENT_S", 0.0)
+    monkeypatch.setattr(state_files, "is_in_use", lambda _: True)
+    disk, out = Disk(tmp_path), tmp_path / "model.npz"
+    disk.add("latest", 100)
+    output("export", tmp_path, tmp_path / "of-an-ended-node.npz")
+    disk.checkpoints.save(replace(choose_model(tmp_path).saved, is_last=False))
+    assert "does not answer" in refusal("export", tmp_path, out)
+    output("export", tmp_path, out, "--model", list_models(tmp_path).latest.id)
 
 
 def test_restore_mends_a_damaged_checkpoint(state):

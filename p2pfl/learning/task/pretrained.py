@@ -10,8 +10,8 @@ import inspect
 import json
 import logging
 import tempfile
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -86,23 +86,28 @@ def _save(
 ) -> None:
     config: Any = getattr(model, "config", None)
     if not hasattr(config, "name_or_path"):  # another library's, or peft around plain torch
-        with user_errors(f"writing {out}"):
-            model.save_pretrained(out)
+        with _new_files(out) as folder:
+            model.save_pretrained(folder)
         return
     if len(active := active_adapters(model)) > 1:
         raise several_adapters(active)
     _name_classes(config, classes)
+    with _new_files(out) as folder:
+        if has_adapters(model):
+            _save_adapter(model, active[0], folder, out)
+        else:
+            model.save_pretrained(folder)
+        save_processor(config, folder)
+
+
+@contextmanager
+def _new_files(out: Path) -> Iterator[Path]:
+    """Yield a folder whose files, once all are written, move to `out` as private ones."""
     with user_errors(f"writing {out}"):
-        out.mkdir(parents=True, exist_ok=True)
-        # what the folder holds is replaced only once all has been written
+        out.mkdir(mode=0o700, parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=out) as scratch:
-            folder = Path(scratch)
-            if has_adapters(model):
-                _save_adapter(model, active[0], folder, out)
-            else:
-                model.save_pretrained(folder)
-            save_processor(config, folder)
-            _move_files(folder, out)
+            yield Path(scratch)
+            _move_files(Path(scratch), out)
 
 
 def _save_adapter(model: Any, active: str, folder: Path, out: Path) -> None:
@@ -138,6 +143,8 @@ def _move_files(source: Path, target: Path) -> None:
         else:
             moved = target / path.relative_to(source)
             moved.parent.mkdir(parents=True, exist_ok=True)
+            with suppress(OSError):  # FAT has no modes
+                path.chmod(0o600)
             path.replace(moved)
 
 

@@ -129,7 +129,8 @@ class Participation:
             raise StateError("the copy of the table is gone; go back to the start, and choose it")
         kept = self.kept
         arguments = [kept.invitation, self._table, "--config", kept.settings, "--out", kept.report]
-        flags = ["--stay"] if self.study.method == "sums" else []
+        flags = ["--overwrite"]  # the report may be of the study before its amendment
+        flags += ["--stay"] if self.study.method == "sums" else []
         flags += ["--next-run"] if next_run else []
         with kept.writing():
             write_private(kept.settings, tomli_w.dumps(self._settings()))

@@ -17,6 +17,7 @@ from p2pfl.build import run_node
 from p2pfl.cli.join import _write_report, join
 from p2pfl.cli.node import _with_next_step
 from p2pfl.cli.options import PARTIAL
+from p2pfl.cli.report_file import ReportFile
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.products.join_page.results import result_of_training
 from p2pfl.products.tables.analytics.findings import Findings
@@ -34,6 +35,10 @@ pytestmark = pytest.mark.slow
 SECRETS = (b"hiv_status", b"reactive", b"patient_id", b"Meier", b"north.csv", b"itches")
 SLOWLY = {"step_s": 0.002}
 NOTE = {"name": "note", "kind": "text", "model": "hashed"}
+
+
+def report_file(folder, site):
+    return ReportFile(folder / "report.html", site.study.digest, overwrite=False)
 
 
 @pytest.fixture(autouse=True)
@@ -131,7 +136,7 @@ async def test_a_site_without_statistics_sends_only_names_and_its_number_of_rows
     assert Findings.unpack(sent["findings"]) == Findings(site="north")
     assert report.sites[0].figures is None
     with click.Context(join):
-        assert _write_report(site, tmp_path / "report.html", quiet=True) == 0
+        assert _write_report(site, report_file(tmp_path, site), quiet=True) == 0
     assert leaked(*sent.values()) == []
 
 
@@ -146,14 +151,14 @@ async def test_a_paused_next_run_is_not_shown_as_ended_with_the_last_result(tmp_
     async with run_node(early.prepare()):
         pass
     with click.Context(join):
-        _write_report(early, tmp_path / "report.html", quiet=True)
+        _write_report(early, report_file(tmp_path, early), quiet=True)
     assert not (tmp_path / "report.html").exists()
     async with swarm(tmp_path, invitation, stop={"next_run": True}) as (_, north, _):
         await until(lambda: north.status()["progress"]["state"] == "training")
         await until(lambda: len(north.node.sealer.trained_by()) == 2)
     assert result_of_training(site.state_dir, site.study) is None
     with click.Context(join):
-        _write_report(site, tmp_path / "report.html", quiet=True)
+        _write_report(site, report_file(tmp_path, site), quiet=True)
     assert not (tmp_path / "report.html").exists()
 
 
@@ -224,8 +229,9 @@ async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path
     site = checked(tmp_path, invitation_to(label=label))
     assert _with_next_step("", north.status(), site.config)[1] == PARTIAL
     with click.Context(join):
-        _write_report(site, tmp_path / "report.html", quiet=True)
+        _write_report(site, report_file(tmp_path, site), quiet=True)
     assert "south did not take part" in (tmp_path / "report.html").read_text("utf-8")
+    report_file(tmp_path, site).check()  # the same command may replace it
 
 
 async def test_one_members_own_negative_does_not_change_the_studys_label(tmp_path, caplog):

@@ -17,6 +17,7 @@ from p2pfl.products.tables.task import follower
 from p2pfl.results.rules.statement import unpack_statement
 from p2pfl.storage import state_files
 from p2pfl.storage.kept_models import list_models
+from p2pfl.support.system import is_open_to_others
 from tests.cli.commands import json_output, output, refusal
 from tests.products.tables.made_up import patients, write
 
@@ -167,6 +168,7 @@ def test_predictions_keep_the_rows_their_format_and_their_text(model, tmp_path):
     assert header[4:] == ["prediction", "probability_ill", "probability_well"]
     assert first[:5] == ["'=1+1", "-9", "west", "79,5", "ill"]
     assert (second[0], second[4], second[6][:2]) == ("Jörg", "well", "0,")
+    assert not is_open_to_others(out.stat().st_mode)
     assert "exists" in refusal("predict", model, new, "--out", out)
     assert "is the input" in refusal("predict", model, new, "--out", new, "--overwrite")
     new.write_text("pulse,ward\n70,east\n")

@@ -211,6 +211,7 @@ def _by_value(column: Scalars, count: int, without_data: int) -> dict[str, Rows]
 def _write_parts(cells: Cells, parts: Sequence[Rows], paths: Sequence[Path]) -> None:
     rows = list(zip(*cells.columns, strict=True))
     for part, path in zip(parts, paths, strict=True):
+        path.touch(0o600)
         with path.open("w", newline="", encoding="utf-8") as file:
             writer = csv.writer(file, delimiter=cells.separator)
             writer.writerow(cells.header)
