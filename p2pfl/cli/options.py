@@ -17,7 +17,8 @@ import click
 from p2pfl import product_loader
 from p2pfl.cli.completion import state_dirs
 from p2pfl.errors import ConfigError
-from p2pfl.support.files import read_bounded, user_path, user_text_path
+from p2pfl.support.files import read_bounded, user_path
+from p2pfl.support.home import user_text_path
 from p2pfl.support.system import stop_signals
 from p2pfl.support.toml import parse_toml
 

@@ -7,7 +7,7 @@ from typing import Annotated
 
 from pydantic import BeforeValidator, Field
 
-from p2pfl.support.files import user_text_path
+from p2pfl.support.home import user_text_path
 
 
 def _expanded(given: object) -> object:

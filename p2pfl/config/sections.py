@@ -15,6 +15,7 @@ from pydantic import (
 
 from p2pfl.config.auto import WithAuto
 from p2pfl.config.base import Count, Frozen, NonNegative, Positive
+from p2pfl.config.paths import UserPath
 from p2pfl.support.units import bytes_per_s, check_hours, parse_plan
 
 
@@ -440,9 +441,8 @@ class PrivacyConfig(Frozen):
     test: Literal["own", "public"] = Field(
         "own", description="own: test results appear in this node's terminal only; public: anywhere"
     )
-    directory: str | None = Field(
+    directory: UserPath | None = Field(
         None,
-        min_length=1,
         description="folder of the budgets; by default `privacy` in the user's state "
         "directory, whatever `state_dir` is. It must outlive containers",
     )

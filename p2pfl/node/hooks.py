@@ -170,6 +170,10 @@ class Keeping(Protocol):
     async def flush(self) -> None:
         """Write it now."""
 
+    @property
+    def failure(self) -> str:
+        """Why a model that waits in memory is not written; empty if no write of one has failed."""
+
     def choose(self, *, sealed: bool = True) -> Result:
         """Return the node's result; see `Node.result`."""
 

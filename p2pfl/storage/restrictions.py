@@ -52,7 +52,7 @@ class Restrictions(BaseModel):
     @classmethod
     def of(cls, config: DeviceConfig) -> Restrictions:
         """Return those of a configuration."""
-        listens = () if config.bind in _EVERYWHERE else ("--bind", config.bind)
+        listens: tuple[str, ...] = () if config.bind in _EVERYWHERE else ("--bind", config.bind)
         if not config.bind or listens:
             listens += _options("--interface", config.interfaces)
         limits = {

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from p2pfl.errors import ConfigError
+from p2pfl.support.home import user_text_path
 from p2pfl.support.system import retry_while_in_use
 
 FILE_BYTES = 2**26
@@ -17,14 +18,7 @@ NO_PERMISSION = "cannot be read: no permission; run as the user who owns it, or 
 
 def user_path(given: str | os.PathLike[str]) -> Path:
     """Return a path as the user means it: a leading `~` is a home directory, as in a shell."""
-    path = Path(os.path.expanduser(given))  # noqa: PTH111 (pathlib raises for an unknown user)
-    # pathlib drops the dot of `./~`, which would then be expanded the next time
-    return path.absolute() if str(path).startswith("~") else path
-
-
-def user_text_path(given: str) -> str:
-    """As `user_path`, for a text that may also be a name; one without a `~` stays as it is."""
-    return str(user_path(given)) if str(Path(given)).startswith("~") else given
+    return Path(user_text_path(os.fspath(given)))
 
 
 def no_permission(path: Path | str) -> str:
