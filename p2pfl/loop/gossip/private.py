@@ -67,8 +67,10 @@ class PrivateLoop(LoopLearner):
         self._use_gradient()
         return super().count(steps, None)
 
-    def advance(self, mixed: GossipState, steps: int, loss: Any) -> None:
-        """Hand over the step that followed `set_gradients`.
+    def advance(
+        self, mixed: GossipState, steps: int, loss: Any, *, ends_cycle: bool = False
+    ) -> None:
+        """Hand over the step that followed `set_gradients`, which always ends a cycle.
 
         Raises:
             TaskError: none did.
