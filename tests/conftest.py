@@ -184,13 +184,7 @@ class _StaggeredCollection:
 @pytest.fixture
 def plain_documents(monkeypatch):
     """Have nodes send their documents uncompressed, so that a test can read them in packets."""
-    from p2pfl.core.membership.peer_table import PeerTable
-    from p2pfl.core.wire.capabilities import Capability
-
-    def supports(peers, peer, capability, announced=PeerTable.supports):
-        return capability != Capability.COMPRESSED_DOCUMENTS and announced(peers, peer, capability)
-
-    monkeypatch.setattr(PeerTable, "supports", supports)
+    monkeypatch.setattr("p2pfl.node.peers.documents._COMPRESSED_FROM", float("inf"))
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -45,7 +45,7 @@ def run(task, folder, cycles, **options):
             await first.stopped()
         async with p2pfl.start_node(**options) as second:
             again = second.node.trainer.learner.evaluate(second.node.state.x)
-        assert again.loss == pytest.approx(first.node.trainer.evaluation.loss, rel=1e-5)
+        assert again.loss == pytest.approx(first.node.progress.evaluation.loss, rel=1e-5)
         return again
 
     return asyncio.run(twice())

@@ -175,7 +175,7 @@ async def test_a_private_node_reveals_no_loss_accuracy_or_count(tmp_path):
             await (await session.get(path)).text()
             for path in ("/v1/status", "/v1/view", "/metrics")
         ]
-        assert node.node.trainer.own_evaluation.accuracy is not None
+        assert node.node.progress.own_evaluation.accuracy is not None
         assert node.node.rpc.packet(None, "0" * 8).samples == 0
 
     def check(fields):

@@ -6,7 +6,7 @@ nearly all rows of a class are away, the learner distils it from the swarm's mea
 
 The extension `classes` has one byte that says whether its sender is paused, and then two lists with
 a byte for each class: the bit length of its own count, and of the absent members' that it knows.
-The second list is for release 0.14. Later ones read the extension `away`, which names each member.
+Nobody reads the second list, but 0.17 expects its length. The extension `away` names each member.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Absences:
         found: dict[str, bytes] = {}
         data = bytes([node.throttle.is_paused]) + self._levels if self._tells else b""
         has_news = len(data) > 1 or (record.away and node.config.tells_of_absences)
-        if not (has_news and node.peers.supports(peer, Capability.ABSENCES)):
+        if not has_news:
             return found
         news = data, node.peers.incarnation_of(peer), peer in record.here
         sent, due, untold = self._sent.get(peer, (None, -math.inf, []))
@@ -103,7 +103,7 @@ class Absences:
             put_bounded(
                 self._sent, peer, (news, now + _REPEAT_S, untold), node.config.limits.max_peers
             )
-        if untold and node.peers.supports(peer, Capability.AWAY):
+        if untold:
             told = (self._absent(one, now) for one in untold[:_TOLD_MAX] if one in record.away)
             found[_AWAY] = pack(_Away(record.run, tuple(told)))
             del untold[:_TOLD_MAX]
@@ -151,17 +151,12 @@ class Absences:
             return
         node.state.staleness.keeps_classes = True
         away = sorted(record.away)
-        of_away = self._rows(away, own.size)[:, 0]
-        present = own + self._rows(record.present, own.size)[:, 0].sum(axis=0)
+        of_away = self._rows(away, own.size)
+        present = own + self._rows(record.present, own.size).sum(axis=0)
         absent = of_away.sum(axis=0)
         if own.size <= _CLASSES_MAX:
             self._levels = np.frexp(np.append(own, absent))[1].astype(np.uint8).tobytes()
             record.known[node.id].stated = b"\0" + self._levels
-        telling = (one for one in record.present if any(record.known[one].stated[1 + own.size :]))
-        if older := [one for one in telling if self._is_of_0_14(one)]:
-            told = self._rows(older, own.size)[:, 1].max(axis=0)
-            told[self._rows(record.excluded, own.size)[:, 0].any(axis=0)] = 0  # they keep those
-            absent = np.maximum(absent, told)
         classes = absent > ABSENT_SHARE * (absent + present)
         remaining = present / np.maximum(absent + present, 1)
         classes &= _OUTNUMBERED * remaining <= remaining.max()
@@ -181,15 +176,12 @@ class Absences:
         age = self._node.state.age
         return handover.teacher_for(request, self._shared.teachers, age) if self._tells else None
 
-    def _is_of_0_14(self, peer: str) -> bool:
-        return peer in self._record.here and not self._node.peers.supports(peer, Capability.AWAY)
-
     def _rows(self, members: Iterable[str], classes: int) -> NDArray[np.float64]:
-        """Return both lists of these members as (n, 2, classes) rows; 0 where none are stated."""
+        """Return the rows that these members have stated, (n, classes); 0 where none are stated."""
         stated, none = (self._record.known[one].stated[1:] for one in members), bytes(2 * classes)
         levels = b"".join(one if len(one) == len(none) else none for one in stated)
         rows = np.floor(0.75 * 2.0 ** np.frombuffer(levels, np.uint8).astype(float))
-        return rows.reshape(-1, 2, classes)
+        return rows.reshape(-1, 2, classes)[:, 0]
 
     # --- what the operator sees -------------------------------------------------------------------
 
@@ -250,8 +242,8 @@ class Absences:
         size = len(record.member(member).stated) // 2
         if not size or (own is not None and own.size != size):
             return None
-        others = self._rows((record.present | record.away) - {member}, size)[:, 0].sum(axis=0)
-        its = self._rows([member], size)[0, 0]
+        others = self._rows((record.present | record.away) - {member}, size).sum(axis=0)
+        its = self._rows([member], size)[0]
         whole = its + others + (0 if own is None else own)
         names = names_in(as_metadata(self._node.layout.facts), "classes")
         found = map(int, np.flatnonzero(its > ABSENT_SHARE * whole))

@@ -22,7 +22,7 @@ from p2pfl.core.exchange.step_counts import BREAK_S, SLOW_SHARE, StepCounts
 from p2pfl.core.results.node_state import KnownMember
 from p2pfl.core.update.rest import QUIET_S
 from p2pfl.core.wire import Value
-from p2pfl.core.wire.capabilities import COMMON_END, EARLIER_EPOCHS
+from p2pfl.core.wire.capabilities import COMMON_END
 from p2pfl.node import weighting
 
 if TYPE_CHECKING:
@@ -32,8 +32,6 @@ log = logging.getLogger(__name__)
 
 _WINDOW_S = 15.0
 """The mean speed is too high for minutes after a change, so windows of this length show changes."""
-_SET_STEPS = COMMON_END | EARLIER_EPOCHS
-"""The run of such a trainer sets its steps."""
 
 
 class Speeds:
@@ -252,7 +250,7 @@ class Speeds:
         return [
             peer
             for peer in node.rpc.mixing(tuple(node.peers.trainers()))
-            if peer not in idle and not node.peers.supports(peer, _SET_STEPS)
+            if peer not in idle and not node.peers.supports(peer, COMMON_END)
         ]
 
     def _slow_warning(self, slow: set[str]) -> str:

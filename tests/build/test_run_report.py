@@ -24,7 +24,7 @@ async def test_an_open_stream_gets_the_end_and_the_report_before_the_node_exits(
         http_client() as client,
         client.get(f"http://{node.address}/v1/live") as stream,
     ):
-        await until(lambda: node.node.trainer.cycles)
+        await until(lambda: node.node.progress.cycles)
         (tmp_path / "a" / FINISH_REQUEST).touch()
         last = {kind: data async for kind, data in events(stream)}
     progress = last["view"]["progress"]

@@ -20,7 +20,8 @@ from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import MixResult
 from p2pfl.core.exchange.reply_cache import OpenExchange
 from p2pfl.core.parameters import Vector
-from p2pfl.core.update.momentum import QuasiGlobalMomentum
+from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
+from p2pfl.core.update.rule import UpdateRule
 from p2pfl.core.wire.messages import Busy, Exchange, QueryOutcome, Reply, payload_of
 
 TIMEOUT_S = 1.0
@@ -82,7 +83,7 @@ def gossip_state(
         np.array(x, np.float32),
         config or GossipConfig(**options),
         limits or LimitsConfig(),
-        QuasiGlobalMomentum(beta),
+        UpdateRule(momentum=Momentum(QuasiGlobalMomentum(beta), None, lambda _: beta)),
         np.random.default_rng(seed),
         robust=robust,
         age=age,

@@ -39,8 +39,8 @@ async def running(
             "rng": np.random.default_rng(2),
         }
         node = Node(config=NodeConfig.model_validate(config), signer=signer, **defaults | parts)
-        cycles = node.trainer.cycles
+        cycles = node.progress.cycles
         async with background(node=node.run()) as (task,), asyncio.timeout(90):
-            await come_true(lambda: node.trainer.cycles > cycles)
+            await come_true(lambda: node.progress.cycles > cycles)
             yield node
             assert not task.done()

@@ -420,7 +420,7 @@ async def test_a_large_swarm_is_not_scanned_in_every_cycle(swarm, tmp_path):
     scans = []
     node.roll_call._peers = SimpleNamespace(peers=lambda: scans.append(1) or members)
     await asyncio.sleep(4)
-    assert node.trainer.cycles > 60
+    assert node.progress.cycles > 60
     assert 8 <= len(scans) <= 24
 
 

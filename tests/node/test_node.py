@@ -131,9 +131,9 @@ async def test_failed_training_is_rolled_back_and_resumes(swarm: Swarm) -> None:
     assert "update was dropped" in faults[0].detail
     assert "rolled back" in faults[-1].detail
     learner.broken = False
-    cycles = node.trainer.cycles
+    cycles = node.progress.cycles
     await asyncio.sleep(6)
-    assert node.trainer.cycles > cycles
+    assert node.progress.cycles > cycles
 
 
 @virtual
@@ -173,7 +173,7 @@ async def test_a_full_disk_costs_a_checkpoint_and_nothing_else(swarm: Swarm) -> 
     node = swarm.start("a1", Quadratic(TARGET), checkpoint_every_s=1, train=FAST)
     swarm.memories["a1"].disk_is_full = True
     await asyncio.sleep(5)
-    assert node.trainer.cycles > 40
+    assert node.progress.cycles > 40
     assert node.recorder.counters.faults["checkpoint"] == 4
     assert "previous one is intact" in swarm.memories["a1"].of(Fault)[0].detail
 
@@ -269,9 +269,9 @@ async def test_two_partitions_keep_training_and_converge_after_the_repair(swarm:
     await asyncio.sleep(5)
     addresses = [swarm.nodes[name].transport.address for name in NAMES]
     cuts = swarm.network.links.partition(addresses[:3], addresses[3:])
-    before = [node.trainer.cycles for node in swarm.nodes.values()]
+    before = [node.progress.cycles for node in swarm.nodes.values()]
     await asyncio.sleep(30)
-    after = [node.trainer.cycles for node in swarm.nodes.values()]
+    after = [node.progress.cycles for node in swarm.nodes.values()]
     assert all(b - a > 50 for a, b in zip(before, after, strict=True))
     assert consensus_distance(swarm.vectors()) > 1
     swarm.network.links.repair(*cuts)
@@ -295,7 +295,7 @@ async def test_cycles_to_stop_after_are_counted_from_this_start(swarm: Swarm) ->
     node = swarm.start("a1", Quadratic(TARGET), saved=saved, stop={"cycles": 4})
     await asyncio.sleep(5)
     assert swarm.ended == {"a1": "4 cycles are done"}
-    assert node.trainer.cycles == 304
+    assert node.progress.cycles == 304
 
 
 @virtual
@@ -346,4 +346,4 @@ async def test_random_s_exchanges_with_s_neighbours_per_cycle(
 ) -> None:
     node, *_ = swarm.start_all(4, Quadratic(TARGET), topology=f"random-{draws}")
     await asyncio.sleep(10)
-    assert least < node.recorder.counters.initiator["flow"] / node.trainer.cycles <= draws
+    assert least < node.recorder.counters.initiator["flow"] / node.progress.cycles <= draws

@@ -24,7 +24,7 @@ async def test_a_node_on_a_slow_link_slows_nobody_else(swarm):
     *fast, slow = swarm.start_all(3, learner, train={"cycle_min_s": 0.2, "steps_max": 2})
 
     def cycles():
-        return sum(node.trainer.cycles for node in fast)
+        return sum(node.progress.cycles for node in fast)
 
     await asyncio.sleep(2)
     without = await per_second(cycles, 4)

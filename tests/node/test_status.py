@@ -204,7 +204,7 @@ async def test_every_status_reaches_every_node_with_its_age(swarm: Swarm) -> Non
             # the values match the stated age of the status
             own_steps_ago = theirs.state.own_steps - report["own_steps"]
             assert abs(own_steps_ago - report["told_ago_s"] / 0.5) <= 3
-            assert theirs.trainer.cycles - report["cycles"] == own_steps_ago
+            assert theirs.progress.cycles - report["cycles"] == own_steps_ago
             assert 1 <= len(report["recent"]) <= 3
             for recent in report["recent"]:
                 assert abs(int(recent["peer"], 16) - int(other, 16)) in (1, 13)

@@ -134,7 +134,7 @@ async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> 
     node = swarm.start("1", Quadratic(TARGET), monitor=FakeDevice(EVENING), throttle=QUIET)
     other = swarm.start("2", Quadratic(TARGET))
     await asyncio.sleep(59)
-    assert node.trainer.cycles > 100
+    assert node.progress.cycles > 100
     assert node.throttle.throttled == []
     await asyncio.sleep(SAMPLE_EVERY_S + 2)
     assert node.throttle.throttled == [
@@ -142,12 +142,12 @@ async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> 
     ]
     assert not node.throttle.is_only_rate_limited
     assert node.responder.status()["state"] == "throttled"
-    memory, cycles = swarm.memories["1"], node.trainer.cycles
+    memory, cycles = swarm.memories["1"], node.progress.cycles
     # what was trained is on the disk
     assert memory.saved[-1].cycles == cycles
     since, moved = asyncio.get_running_loop().time(), node.transport.traffic.bytes_in
     await asyncio.sleep(100)
-    assert node.trainer.cycles == cycles
+    assert node.progress.cycles == cycles
     assert {e.outcome for e in memory.of(Exchanged) if e.at > since} <= {"busy"}
     requests = [e for e in swarm.memories["2"].of(Exchanged) if e.at > since]
     assert {e.outcome for e in requests} == {"busy"}
@@ -157,7 +157,7 @@ async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> 
     assert other.members.alive() == ("00000001", "00000002")
     await asyncio.sleep(80)
     assert node.throttle.throttled == []
-    assert node.trainer.cycles > cycles
+    assert node.progress.cycles > cycles
     # the pause does not count as cycle time
     assert node.state.cycle_s < 1
     late = [e for e in memory.of(Exchanged) if e.at > since + 176]
@@ -185,7 +185,7 @@ async def test_in_quiet_hours_a_newcomer_is_still_given_the_model(swarm: Swarm) 
 async def test_a_node_that_is_started_in_quiet_hours_does_not_train(swarm: Swarm) -> None:
     node = swarm.start("1", Quadratic(TARGET), monitor=FakeDevice(EVENING + 2), throttle=QUIET)
     await asyncio.sleep(60)
-    assert node.trainer.cycles == 0
+    assert node.progress.cycles == 0
     assert swarm.memories["1"].of(Cycle) == []
 
 
@@ -199,14 +199,14 @@ async def test_on_battery_training_pauses_and_others_are_answered(swarm: Swarm) 
     node = swarm.start("1", Quadratic(TARGET), monitor=device, throttle={"only_on_ac": True})
     swarm.start("2", Quadratic(TARGET))
     await asyncio.sleep(10)
-    cycles = node.trainer.cycles
+    cycles = node.progress.cycles
     assert cycles > 10
     device.is_on_battery = True
     await asyncio.sleep(SAMPLE_EVERY_S + 1)
     assert node.throttle.throttled == ["training paused: on battery (only_on_ac)"]
-    since, cycles = asyncio.get_running_loop().time(), node.trainer.cycles
+    since, cycles = asyncio.get_running_loop().time(), node.progress.cycles
     await asyncio.sleep(20)
-    assert node.trainer.cycles == cycles
+    assert node.progress.cycles == cycles
     answered = [
         event.outcome
         for event in swarm.memories["1"].of(Exchanged)
@@ -215,7 +215,7 @@ async def test_on_battery_training_pauses_and_others_are_answered(swarm: Swarm) 
     assert answered.count("flow") > 10
     device.is_on_battery = False
     await asyncio.sleep(SAMPLE_EVERY_S + 1)
-    assert node.trainer.cycles > cycles
+    assert node.progress.cycles > cycles
     assert swarm.details("1", THROTTLED, Notice) == [
         "training paused: on battery (only_on_ac)",
         "not on battery any more",

@@ -267,10 +267,10 @@ async def test_a_swarm_rests_when_nothing_is_left_and_a_newcomer_wakes_all(swarm
         nodes.append(swarm.start(name, Quadratic(np.ones(4, np.float32), 0.002), topology="ring"))
         await asyncio.sleep(0.13)
     await asyncio.sleep(900)
-    before = nodes[0].trainer.cycles, len(swarm.memories["a1"].saved), nodes[0].transport.messages
+    before = nodes[0].progress.cycles, len(swarm.memories["a1"].saved), nodes[0].transport.messages
     await asyncio.sleep(600)
     assert {describe(node)["state"] for node in nodes} == {"resting"}
-    assert nodes[0].trainer.cycles - before[0] <= 5
+    assert nodes[0].progress.cycles - before[0] <= 5
     assert len(swarm.memories["a1"].saved) - before[1] <= 1
     assert nodes[0].transport.messages - before[2] < 300
     swarm.start("e5", Quadratic(np.full(4, 6, np.float32), 0.002), topology="ring")
@@ -297,7 +297,7 @@ def test_halves_that_rested_apart_wake_when_they_meet():
 async def test_a_node_whose_loss_still_falls_does_not_rest(swarm):
     node = swarm.start("a1", Quadratic(np.full(4, 100, np.float32), 1e-5))
     await asyncio.sleep(600)
-    assert node.trainer.cycles >= 1199
+    assert node.progress.cycles >= 1199
 
 
 @pytest.mark.slow
@@ -334,9 +334,9 @@ async def test_a_jump_of_the_loss_ends_the_rest(swarm):
     await asyncio.sleep(900)
     assert describe(node)["state"] == "resting"
     node.trainer.learner.target += 100
-    cycles = node.trainer.cycles
+    cycles = node.progress.cycles
     await asyncio.sleep(130)
-    assert node.trainer.cycles > cycles + 15
+    assert node.progress.cycles > cycles + 15
 
 
 def test_a_plan_is_renewed_with_the_calendar():

@@ -132,7 +132,7 @@ async def test_a_bug_before_sending_releases_the_mixing_budget(swarm: Swarm) -> 
     assert pair.bugs()[0].detail == "exchanges: Bug: number 1"
     assert not node.state.open_exchanges.in_flight
     assert node.state.can_initiate()
-    assert node.trainer.cycles > 12
+    assert node.progress.cycles > 12
     await pair.assert_recovers()
 
 
@@ -172,7 +172,7 @@ async def test_a_recurring_bug_in_requests_is_survived(swarm: Swarm) -> None:
     await asyncio.sleep(20)
     # QueryOutcome backs off although it never gets a reply
     assert 0 < len(pair.bugs()) < 60
-    assert pair.node.trainer.cycles > 45
+    assert pair.node.progress.cycles > 45
     await pair.assert_recovers()
 
 

@@ -20,7 +20,7 @@ COMMIT = "9b450e07"
 TODAY, LAST = "p2pfl", "p2pfl_last"
 _SHARED = re.compile(
     r"(config|errors|ports|support|lan|learning|dashboard|sim"
-    r"|core\.(codecs|cycle\.cues|events|exchange\.mixing|parameters|wire)"
+    r"|core\.(codecs|cycle\.cues|events|exchange\.mixing|parameters|wire(?!\.capabilities))"
     r"|core\.results\.(?!origin|restoring)\w+)(\.|$)"
 )
 _MOVED = {

@@ -79,7 +79,7 @@ def test_cycles_are_counted_on_after_a_new_spec(sites):
 
     async def script():
         sites.start(east)
-        await until(lambda: east.node.trainer.cycles >= 10)
+        await until(lambda: east.node.progress.cycles >= 10)
         sites.start(west)
         await until(lambda: east.node is None)
 

@@ -129,7 +129,7 @@ def age(world: World, place: int = 0) -> int:
 async def test_a_crash_loses_memory_and_keeps_the_disk(world, recorder) -> None:
     host = world.hosts[0]
     await asyncio.sleep(3.5)
-    before, identity, cycles = age(world), host.disk.node, host.node.trainer.cycles  # type: ignore[union-attr]
+    before, identity, cycles = age(world), host.disk.node, host.node.progress.cycles  # type: ignore[union-attr]
     world.kill(host)
     assert (host.presence, host.process, host.node) == (Presence.DOWN, None, None)
     assert host.cycles == cycles
@@ -221,15 +221,15 @@ async def test_a_paused_host_does_nothing_until_it_resumes(world, recorder) -> N
     host = world.hosts[0]
     await asyncio.sleep(3.0)
     world.pause(host)
-    cycles = host.node.trainer.cycles  # type: ignore[union-attr]
+    cycles = host.node.progress.cycles  # type: ignore[union-attr]
     await asyncio.sleep(4.0)
     assert host.presence is Presence.PAUSED
-    assert host.node.trainer.cycles == cycles  # type: ignore[union-attr]
+    assert host.node.progress.cycles == cycles  # type: ignore[union-attr]
     world.start(host)
     world.resume(host)
     await asyncio.sleep(1.0)
     assert host.presence is Presence.UP
-    assert host.node.trainer.cycles > cycles + 5  # type: ignore[union-attr]
+    assert host.node.progress.cycles > cycles + 5  # type: ignore[union-attr]
     assert recorder.away == [0, ~0]
     assert host.starts == 1
 

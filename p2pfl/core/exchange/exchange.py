@@ -53,8 +53,6 @@ from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import FlowWatcher, Part, size_of
-from p2pfl.core.update.correction import DriftCorrection
-from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
 from p2pfl.core.update.rule import UpdateRule
 from p2pfl.core.wire.messages import (
     Ack,
@@ -91,12 +89,10 @@ class GossipState(Replica):
     Args:
         weights: x, (d,) float32; owned and changed in place from now on.
         config, limits: the parts of the configuration that concern exchanges.
-        momentum: the update rule; or, for a rule of only that and `correction`, the momentum.
+        rule: the update rule.
         rng: for codecs with stochastic rounding.
         robust: settings of robust mode; None under the crash fault model.
-        correction: drift correction, restored or fresh; None switches it off.
         age, own_steps: u and h, when continuing from a checkpoint.
-        steps_apart: has no effect; released programs pass it.
         first_seq: see `OpenExchanges`.
 
     Attributes:
@@ -109,17 +105,14 @@ class GossipState(Replica):
         weights: Vector,
         config: GossipConfig,
         limits: LimitsConfig,
-        momentum: UpdateRule | QuasiGlobalMomentum,
+        rule: UpdateRule,
         rng: np.random.Generator,
         *,
         robust: RobustConfig | None = None,
-        correction: DriftCorrection | None = None,
         age: int = 0,
         own_steps: int = 0,
-        steps_apart: int = 0,
         first_seq: int = 0,
     ) -> None:
-        rule = _as_rule(momentum, correction)
         super().__init__(
             weights,
             config,
@@ -608,16 +601,6 @@ class GossipState(Replica):
         self._next_expiry = now + self._config.dedup_window_s / _EXPIRIES_PER_HORIZON
         self.reply_cache.expire(now)
         return self.open_exchanges.expire(now)
-
-
-def _as_rule(
-    given: UpdateRule | QuasiGlobalMomentum, correction: DriftCorrection | None
-) -> UpdateRule:
-    if isinstance(given, UpdateRule):
-        return given
-    beta = given.beta
-    momentum = Momentum(given, None, lambda _: beta)
-    return UpdateRule(momentum=momentum, correction=correction)
 
 
 def _inconclusive(reply: Reply, seq: int) -> Outcome | Refusal | None:

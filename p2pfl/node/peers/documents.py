@@ -313,7 +313,7 @@ class DocumentGossip:
         store, now = self.store, self.clock()
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)
         is_plain = peer in self._plain or sum(one.size for one in store) < _COMPRESSED_FROM
-        if self.peers.supports(peer, Capability.COMPRESSED_DOCUMENTS) and not is_plain:
+        if self.peers.was_heard(peer) and not is_plain:
             from p2pfl.core.replication.compression import compress  # a lone node never needs it
 
             return kind(store.digest(), compressed=compress(store, theirs, room, now))

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, cast
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core import events
 from p2pfl.core.codecs import Snapshot
 from p2pfl.core.cycle.pace import Pace
 from p2pfl.core.exchange import GossipState
@@ -46,7 +45,7 @@ from p2pfl.node.training.progress import Progress
 from p2pfl.node.training.rollback import Rollback
 from p2pfl.node.training.stop import Finished, stop_reason
 from p2pfl.node.work import drive
-from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, Update, in_memory
+from p2pfl.ports import Clock, Executor, Learner, Scratch, Update, in_memory
 
 if TYPE_CHECKING:
     from p2pfl.core.parameters.running_statistics import StatisticsWatch
@@ -350,48 +349,6 @@ class Trainer:
             await asyncio.sleep(_IDLE_MAX_S)
         await self.throttle.may_train()
         self.progress.last_cycle_at += self.clock() - since
-
-    # --- figures that released programs read here -------------------------------------------------
-
-    @property
-    def cycles(self) -> int:
-        """See `Progress.cycles`."""
-        return self.progress.cycles
-
-    @property
-    def cycles_of_run(self) -> int:
-        """See `Progress.cycles_of_run`."""
-        return self.progress.cycles_of_run
-
-    @property
-    def last_cycle_at(self) -> float:
-        """See `Progress.last_cycle_at`."""
-        return self.progress.last_cycle_at
-
-    @property
-    def loss(self) -> float | None:
-        """See `Progress.loss`."""
-        return self.progress.loss
-
-    @property
-    def accuracy(self) -> float | None:
-        """See `Progress.accuracy`."""
-        return self.progress.accuracy
-
-    @property
-    def evaluation(self) -> events.Evaluated | None:
-        """See `Progress.evaluation`."""
-        return self.progress.evaluation
-
-    @property
-    def own_evaluation(self) -> Evaluation | None:
-        """See `Progress.own_evaluation`."""
-        return self.progress.own_evaluation
-
-    @property
-    def data_change(self) -> str:
-        """See `Progress.data_change`."""
-        return self.progress.data_change
 
 
 def _checked_step(learner: Learner, weights: Vector, steps: int, push: Vector | None) -> Update:

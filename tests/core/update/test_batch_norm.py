@@ -7,7 +7,6 @@ import pytest
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange.replica import Cause
-from p2pfl.core.mismatch import in_statuses
 from p2pfl.core.update.batch_norm import LEAK, PLAIN_CYCLES
 from p2pfl.core.update.norm_control import correction_by
 from p2pfl.core.update.rule import choose_rule
@@ -140,13 +139,6 @@ def test_no_offset_gives_a_correction_that_is_not_finite(own, offset):
     found = correction_by(np.full((2, 1), offset, np.float32), np.float32([own]))
     assert np.isfinite(found).all()
     assert 0 < found[1] <= 4
-
-
-@pytest.mark.parametrize(("own", "is_told"), [("frozen", True), ("corrected", False)])
-def test_only_a_member_that_freezes_is_told_of_one_that_states_nothing(own, is_told):
-    older, host = {"name": "old", "peak_rate": 0.1}, {"name": "host"}
-    assert ("batchnorm" in in_statuses({"batchnorm": own}, [host, older])) == is_told
-    assert not in_statuses({"batchnorm": own}, [host])
 
 
 @pytest.mark.slow

@@ -59,7 +59,7 @@ async def test_sites_show_each_other_alive_via_the_host_with_current_figures(swa
     shown = view(describe(anna), now=0.0, started=0.0, exchanged_at={})
     nodes = {node["name"]: node for node in shown["nodes"]}
     assert (nodes["b2"]["state"], nodes["b2"]["reach"]) == ("training", f"via {HOST}")
-    assert nodes["b2"]["cycles"] >= boris.trainer.cycles - 6
+    assert nodes["b2"]["cycles"] >= boris.progress.cycles - 6
     assert nodes[HOST]["state"] == ("training" if has_data else "no data")
     assert shown["overall"]["count"] == 4
     assert (row(host, anna)["status"], row(host, anna)["reach"]) == ("alive", "outbound-only")

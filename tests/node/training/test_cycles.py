@@ -53,14 +53,14 @@ async def test_an_exchange_follows_each_cycle(swarm):
 async def test_a_failed_cycle_counts_neither_itself_nor_its_steps(swarm):
     node, learner = start_two(swarm)
     await asyncio.sleep(1.02)
-    cycles = node.trainer.cycles
+    cycles = node.progress.cycles
     steps = node.state.own_steps
     learner.fails_at = len(learner.asked) + 1
     await asyncio.sleep(0.1)
     assert len(learner.asked) == learner.fails_at
-    assert (node.trainer.cycles, node.state.own_steps) == (cycles, steps)
+    assert (node.progress.cycles, node.state.own_steps) == (cycles, steps)
     await asyncio.sleep(1)
-    assert node.trainer.cycles > cycles
+    assert node.progress.cycles > cycles
     assert node.state.cycle_steps == 20
 
 
@@ -81,5 +81,5 @@ async def test_a_learner_that_takes_whole_epochs_takes_one_a_cycle(swarm):
     learner.step = lambda *given: replace(counted(*given), steps=25)
     await asyncio.sleep(2)
     assert min(learner.asked) >= 1
-    assert node.state.own_steps == 25 * node.trainer.cycles
+    assert node.state.own_steps == 25 * node.progress.cycles
     assert node.state.cycle_steps == 25

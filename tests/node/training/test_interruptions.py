@@ -25,7 +25,7 @@ async def test_a_bad_update_changes_nothing_and_is_retried_ever_more_slowly(swar
     await asyncio.sleep(20)
     faults = swarm.memories["a1"].of(Fault)
     assert text in faults[0].detail
-    assert (node.trainer.cycles, node.state.age, node.state.x.any()) == (0, 0, False)
+    assert (node.progress.cycles, node.state.age, node.state.x.any()) == (0, 0, False)
     assert np.diff([one.at for one in faults])[2:7] == pytest.approx([0.8, 1.6, 3.2, 4, 4], abs=0.1)
 
 
@@ -91,8 +91,8 @@ async def test_the_last_cycle_is_evaluated_before_its_turn(swarm):
 async def test_a_pause_does_not_count_as_a_slow_cycle(swarm):
     node = swarm.start("a1", Quadratic(TARGET))
     await asyncio.sleep(10)
-    usual_s, cycles = node.state.cycle_s, node.trainer.cycles
+    usual_s, cycles = node.state.cycle_s, node.progress.cycles
     node.rest.pause_s = lambda _: 5.0
     await asyncio.sleep(30)
-    assert 4 <= node.trainer.cycles - cycles <= 7
+    assert 4 <= node.progress.cycles - cycles <= 7
     assert node.state.cycle_s == pytest.approx(usual_s, rel=0.1)

@@ -63,7 +63,7 @@ async def test_evaluation_and_reload_failures_are_reported_once_and_stop_nothing
     made.reload = lambda: "7 new"
     await asyncio.sleep(3)
     assert journal.of(Notice)[-1].detail == "the data were read again"  # members read this
-    assert node.trainer.cycles > 20
+    assert node.progress.cycles > 20
 
 
 @pytest.mark.parametrize(("rule", "mean"), [extended_case("equal", 1 / 2), ("linear", 1 / 11)])

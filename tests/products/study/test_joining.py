@@ -311,7 +311,7 @@ async def started_once(site):
     """Approve, and return the id with which the node has run."""
     site.approve()
     async with run_node(site.prepare()) as node:
-        await until(lambda: site.config.privacy.is_on or node.node.trainer.cycles)
+        await until(lambda: site.config.privacy.is_on or node.node.progress.cycles)
         return node.id
 
 

@@ -219,7 +219,7 @@ def test_no_file_text_or_name_leaves_a_node(tmp_path, sent, caplog, is_private):
             await until(lambda: all(one.node.state.mixes for one in started))
             if not is_private:
                 cases(tables[0].parent, range(200, 206))
-                await until(lambda: started[0].node.trainer.data_change)
+                await until(lambda: started[0].node.progress.data_change)
                 write(
                     tables[1], [{"scan": f"../{MARK}.png", "note": MARK, "patient": 1, "colour": 1}]
                 )
