@@ -52,9 +52,9 @@ def finish(state_dir: Path, quiet: bool) -> None:
         raise StateError(f"cannot write to {state_dir}: {error.strerror}") from None
     if not is_taken:
         raise StateError(
-            f"the node of {state_dir} takes no part in sealing, as with an earlier p2pfl, a "
-            "training loop without swarm.epochs, a roster, --no-seal or kept_models_bytes = 0; "
-            "give another, or use Ctrl-C"
+            f"the node of {state_dir} takes no part in sealing, as with a training loop without "
+            "swarm.epochs, a roster, --no-seal or kept_models_bytes = 0; give another, or use "
+            "Ctrl-C"
         )
     if not quiet:
         echo("the sites are sealing their last model; Ctrl-C does not stop that")

@@ -99,8 +99,7 @@ class Curves:
             for node, curve in self._nodes.items()
             if (points := curve.json(since))
         )
-        overall = self._swarm.json(since)  # named "swarm" in p2pfl 0.1
-        return b'{"nodes":{%s},"overall":[%s],"swarm":[%s]}' % (nodes, overall, overall)
+        return b'{"nodes":{%s},"overall":[%s]}' % (nodes, self._swarm.json(since))
 
 
 def _point(at: float, *values: object) -> bytes:

@@ -199,8 +199,6 @@ def number(value: object) -> float | None:
 _FRESH_S = 60.0
 _DENIED_SHOWN = 64
 """Of those that never were members here, such as the entries of a long deny list."""
-_UNSTATED_RELEASE = "0.15 or older"
-"""Later releases state theirs in every report."""
 _REFUSALS = frozenset(Reason) - {Reason.MALFORMED, Reason.UNREACHABLE}
 """Reasons that are shown as refusals; all others are shown as faults."""
 
@@ -384,8 +382,6 @@ def _node(
         "name": member["name"] or absence.get("name") or values["name"] or None,
         "is_self": node == status["node"],
         "state": _state(member, values["state"], absence),
-        # an older node drops that key from all reports, whatever their release
-        "version": values["version"] or (_UNSTATED_RELEASE if "version" in reported else None),
         "intended_share": number(member.get("intended_share")),
         "actual_share": number(member.get("actual_share")),
         "link": member.get("link", ""),

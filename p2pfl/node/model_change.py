@@ -66,11 +66,6 @@ class NodeView:
         return self._node.puller.callers()
 
     @property
-    def announcements(self) -> Mapping[str, tuple[int, float]]:
-        """The capabilities of the peers that it has synced documents with, and when that was."""
-        return self._node.documents.announcements
-
-    @property
     def denials(self) -> Mapping[str, Denial]:
         """What operators have denied or allowed again, by id."""
         return self._node.member_record.denials

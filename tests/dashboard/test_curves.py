@@ -36,9 +36,9 @@ def test_only_newer_points_are_sent_again() -> None:
     curves.node("a", 1.0, 0.5, math.inf)
     curves.overall(1.0, 0.5, 0.4, 2.0)
     seen = curves.serial
-    assert decoded(curves, seen) == {"nodes": {}, "overall": [], "swarm": []}
+    assert decoded(curves, seen) == {"nodes": {}, "overall": []}
     curves.node("b", 2.0, 0.6, None)
-    assert decoded(curves, seen) == {"nodes": {"b": [[2.0, 0.6, None]]}, "overall": [], "swarm": []}
+    assert decoded(curves, seen) == {"nodes": {"b": [[2.0, 0.6, None]]}, "overall": []}
     curves.overall(3.0, 0.5, 0.4, 2.0)
     assert decoded(curves, seen)["overall"] == [], "the same figures again are no point"
     curves.overall(4.0, None, 0.4, 2.0)

@@ -188,7 +188,7 @@ def test_a_later_view_has_only_points_that_are_newer() -> None:
     dashboard = FakeDashboard().record(STARTED, Evaluated(1.0, 1, 5, 0.4, 0.8, 10))
     _, serial = dashboard.state.json()
     dashboard.later()
-    assert dashboard.view(serial)["curves"] == {"nodes": {}, "overall": [], "swarm": []}
+    assert dashboard.view(serial)["curves"] == {"nodes": {}, "overall": []}
     dashboard.later().record(Evaluated(2.0, 2, 9, 0.3, 0.85, 10))
     assert dashboard.view(serial)["curves"]["nodes"] == {ANNA: [[1e9 + 102, 0.85, 0.3]]}
     assert len(dashboard.view()["curves"]["nodes"][ANNA]) == 2

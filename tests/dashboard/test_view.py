@@ -62,19 +62,6 @@ def test_remarks_list_denials_refusals_faults_and_throttling() -> None:
     }
 
 
-def test_a_member_that_states_no_release_is_an_older_one_if_this_node_would_pass_it_on() -> None:
-    found = status(
-        *map(member, (BORIS, CHLOE, DORA)),
-        reports=[
-            report(BORIS, version=None),
-            report(CHLOE, version="0.16.0", alarm="score fell"),
-            report(DORA),  # as in the status of an older node
-        ],
-    )
-    rows = [(node["version"], node["alarm"]) for node in shown(found).values()]
-    assert rows[1:] == [("0.15 or older", None), ("0.16.0", "score fell"), (None, None)]
-
-
 def test_a_rumour_of_death_neither_hides_an_absent_member_nor_counts_as_hearing_it() -> None:
     rumoured = member(BORIS, name=None, is_met=False, status="dead")
     absent = [

@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl import __version__
 from p2pfl.core.exchange import weighting
 from p2pfl.errors import CodeError, ConfigError
 from p2pfl.learning.datasets import digits
@@ -202,17 +203,8 @@ def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, f
     [
         ("0.5.0", ["own models"]),
         ("0.6.0", ["the mean"]),
-        ("0.7.0", ["cycle"]),
-        ("0.8.0", ["update rule"]),
-        ("0.9.0", ["by epochs"]),
-        ("0.10.0", ["factors"]),
-        ("0.11.0", ["pace"]),
-        ("0.12.0", ["remedies"]),
-        ("0.13.0", ["absences"]),
-        ("0.14.0", ["drift correction"]),
-        ("0.15.0", ["momentum and timing"]),
-        ("0.16.0", ["slow members"]),
-        ("0.17.0", []),
+        ("0.16.0", ["0.16.0 follow that release's rules"]),
+        (__version__, []),
     ],
 )
 def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected):
@@ -235,17 +227,6 @@ def test_runs_of_0_15_are_repeated_if_their_result_was_corrected(tmp_path, chang
     old = {"versions": {"p2pfl": "0.15.0"}, "figures": {}, "labels": {"n1": "Rome"}}
     assert words in outdated(tmp_path, [run], {run.id: old})[run.id]
     assert not outdated(tmp_path, [run], {run.id: old | {"figures": {"offline_share": None}}})
-
-
-@pytest.mark.parametrize(
-    ("change", "expected"),
-    [("preset=ad-psgd", []), ("train.drift_correction=false", ["momentum and timing"])],
-)
-def test_kept_runs_that_had_no_drift_correction_are_not_said_to_have_it(change, expected):
-    sweep = plan_sweep("apart.py", [change])
-    summary = {"versions": {"p2pfl": "0.14.0"}, "figures": {}, "wall_s": 1, "ok": True}
-    (row,) = sweep_table.rows(sweep, {run.id: summary for run in sweep.runs})
-    assert all(words in note for words, note in zip(expected, row.notes, strict=True))
 
 
 @pytest.mark.slow

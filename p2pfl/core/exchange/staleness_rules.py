@@ -12,7 +12,6 @@ from functools import cached_property
 from typing import NamedTuple, TypeAlias
 
 from p2pfl.config import GossipConfig
-from p2pfl.errors import RuleError as RuleError
 from p2pfl.support.registry import Registry, checked_share, guarded
 
 HORIZON_CYCLES = 40

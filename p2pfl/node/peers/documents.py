@@ -63,7 +63,6 @@ class DocumentGossip:
     Attributes:
         store: this node's copy of them; read and publish there.
         is_active: whether the node starts syncs when it runs; it always answers them.
-        announcements: the capabilities in each peer's latest sync and its time, of any layout.
     """
 
     me: str
@@ -80,7 +79,6 @@ class DocumentGossip:
     store: DocumentStore = field(init=False)
     is_active: bool = False
     hurried_s: float = math.inf
-    announcements: dict[str, tuple[int, float]] = field(default_factory=dict)
     _contacted: set[str] = field(default_factory=set)
     _syncing: set[str] = field(default_factory=set)
     _changes_of_hosts: dict[str, bytes] = field(default_factory=dict)
@@ -202,7 +200,6 @@ class DocumentGossip:
         says when its documents have changed, and this node then syncs with it again.
         """
         if isinstance(packet.body, Sync):
-            self._note_capabilities(packet)
             address = self.peers.last_addresses.get(packet.sender)
             if address is not None and packet.sender not in self.peers.reachability.hosts:
                 self._contacted.add(address)
@@ -302,12 +299,7 @@ class DocumentGossip:
         reply = result.packet
         if reply is None or reply.swarm != self.config.swarm:
             return None
-        self._note_capabilities(reply)
         return reply
-
-    def _note_capabilities(self, packet: Packet) -> None:
-        heard = packet.capabilities, self.clock()
-        put_bounded(self.announcements, packet.sender, heard, self.incompatible.limit)
 
     def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None, peer: str) -> M:
         store, now = self.store, self.clock()

@@ -27,6 +27,7 @@ from matplotlib.lines import Line2D
 from matplotlib.transforms import ScaledTranslation
 from scipy.special import stdtrit
 
+from p2pfl import __version__
 from p2pfl.scenario.output import wording
 from p2pfl.scenario.output.tables import json_number
 from p2pfl.scenario.spec import Bound
@@ -39,6 +40,7 @@ from p2pfl.scenario.sweep.sweep import (
     version_of,
 )
 from p2pfl.scenario.sweep.workers import Summary
+from p2pfl.support.text import printable
 from p2pfl.support.units import count_text
 
 TABLE, MARKDOWN, RUNS, PICTURE = "table.csv", "table.md", "runs.csv", "sweep.png"
@@ -176,43 +178,10 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
                 "runs of 0.6 score the mean even where nodes have left, and have no curves or loss "
                 "of baselines; a new --out computes them anew"
             )
-        elif any(is_before((0, 8), one) for one in summaries):
+        elif others := sorted(set(map(version_of, summaries)) - {__version__}):
             said.append(
-                "runs of 0.7 have an earlier cycle and weighting; a new --out computes them anew"
-            )
-        elif any(is_before((0, 9), one) for one in summaries):
-            said.append("runs of 0.8 have an earlier update rule; a new --out computes them anew")
-        elif any(is_before((0, 10), one) for one in summaries):
-            said.append("runs of 0.9 mix whole models by epochs; a new --out computes them anew")
-        elif any(is_before((0, 11), one) for one in summaries):
-            said.append("runs of 0.10 send no factors by epochs; a new --out computes them anew")
-        elif any(is_before((0, 12), one) for one in summaries):
-            said.append(
-                "runs of 0.11 pace the updates of a run by epochs differently; a new --out "
-                "computes them anew"
-            )
-        elif any(is_before((0, 13), one) for one in summaries):
-            said.append(
-                "runs of 0.12 have no remedies for different data; a new --out computes them anew"
-            )
-        elif any(is_before((0, 14), one) for one in summaries):
-            said.append(
-                "runs of 0.13 treat absences and BatchNorm differently; a new --out computes them "
-                "anew"
-            )
-        elif any(_had_drift_correction(cell, one) for one in summaries):
-            said.append(
-                "runs of 0.14 gossip with the drift correction; a new --out computes them anew"
-            )
-        elif any(is_before((0, 16), one) and _has_update_rule(cell, one) for one in summaries):
-            said.append(
-                "runs before 0.16 gossip with an earlier momentum and timing; a new --out computes "
-                "them anew"
-            )
-        elif any(is_before((0, 17), one) and _has_update_rule(cell, one) for one in summaries):
-            said.append(
-                "runs of 0.16 treat slow members and BatchNorm differently; a new --out computes "
-                "them anew"
+                f"runs of p2pfl {printable(', '.join(others))} follow that release's rules; a new "
+                "--out computes them anew"
             )
         hashes = tuple(summary.get("event_hash", "") for summary in summaries)
         if any(hashes) and (twin := first_with.setdefault(hashes, cell)) is not cell:
@@ -228,18 +197,6 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             )
         )
     return found
-
-
-def _had_drift_correction(cell: Cell, summary: Summary) -> bool:
-    """Whether a run has the drift correction only because it was the default before 0.15."""
-    is_by_default = cell.scenario.node.train.is_auto("drift_correction")
-    return is_before((0, 15), summary) and is_by_default and _has_update_rule(cell, summary)
-
-
-def _has_update_rule(cell: Cell, summary: Summary) -> bool:
-    """Whether a run gossips with the update rule; ad-psgd, privacy and robust mode do not."""
-    is_by_epochs = "ended_s" in summary and cell.scenario.program is None
-    return cell.scenario.node.momentum > 0 and not is_by_epochs
 
 
 def _notes_of(summaries: Iterable[Summary]) -> list[str]:

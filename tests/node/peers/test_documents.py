@@ -175,19 +175,6 @@ def test_only_a_valid_retirement_that_is_heeded_drops_a_document(data, heeds, is
 
 
 @virtual
-async def test_a_member_that_begins_the_sync_is_known_by_its_capabilities(swarm):
-    """A site reads from them whether a host is of an older release."""
-    host, site = start(swarm, "a1"), start(swarm, "b2")
-    await asyncio.sleep(2)
-    site.documents.announcements.clear()
-    site.rpc.throttle.may_contact = lambda purpose: purpose != "documents"
-    publish(host, b"a")
-    await asyncio.sleep(1)
-    assert notes(site) == {b"a"}
-    assert host.id in site.documents.announcements
-
-
-@virtual
 async def test_a_version_with_two_contents_does_not_keep_other_documents_from_spreading(swarm):
     nodes = [start(swarm, name) for name in ("a1", "b2")]
     for node, data in zip(nodes, (b"a", b"b"), strict=True):

@@ -16,8 +16,7 @@ from typing import TypeAlias
 
 from p2pfl.errors import ConfigError
 from p2pfl.products.media.backbones.pin import Kind
-from p2pfl.products.media.folder_names import Split as Split
-from p2pfl.products.media.folder_names import is_like_a_split as is_like_a_split
+from p2pfl.products.media.folder_names import Split
 from p2pfl.products.media.images.content import is_image
 from p2pfl.products.media.layout import Hints, Layout, read_layout
 from p2pfl.support.files import open_nonblocking
