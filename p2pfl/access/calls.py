@@ -10,6 +10,7 @@ refusal is status 410, with the reason as its text.
 from __future__ import annotations
 
 import asyncio
+import io
 import time
 from collections.abc import Callable
 from http import HTTPStatus
@@ -85,7 +86,6 @@ class Routes:
             except (WireError, TimeoutError, EOFError, ConnectionError):
                 response = web.Response(status=HTTPStatus.BAD_REQUEST)
             self._traffic.bytes_out += response.content_length or 0
-            response.force_close()
             return response
 
         app.router.add_post(PAIR_PATH, answer)
@@ -192,7 +192,7 @@ async def _post(
             ) as session,
             session.post(
                 f"https://{address}{path}",
-                data=body,
+                data=io.BytesIO(body),
                 server_hostname=server_name_for(credentials.tag),
                 allow_redirects=False,
             ) as response,

@@ -187,7 +187,7 @@ def test_a_joined_loop_with_a_key_is_refused_an_open_swarm(folder):
     p2pfl.join("s", np.ones(2), key=KEY, **options).close(sync=False)
     with pytest.raises(ProtectionError, match="change_protection=True"):
         p2pfl.join("s", np.ones(2), open=True, **options)
-    p2pfl.join("s", np.ones(2), change_protection=True, **options).close(sync=False)
+    p2pfl.join("s", np.ones(2), open=True, change_protection=True, **options).close(sync=False)
 
 
 def start_after_renaming(folder, key, name, given=None, kind="open", **stored):

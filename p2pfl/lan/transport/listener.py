@@ -91,7 +91,7 @@ _FIELDS, _FIELD_BYTES, _LINE_BYTES = 40, 4096, 1024
 _KEEPALIVE_S, _LINGER_S, _SHUTDOWN_S = 75.0, 2.0, 1.0
 _EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _TLS_HANDSHAKE = b"\x16"
-_HELLO_BYTES = 2048
+_HELLO_BYTES, _HANDOVER_S = 2048, 20.0
 _NAMED_KEY = re.compile(rb"([0-9a-f]{16})\.keys\.p2pfl")
 
 _EXPIRED = "its certificate expired after it connected"
@@ -496,6 +496,8 @@ class Listener:
             for one in list(self._connections.values()):
                 if not one.has_requested and now - one.since > self._idle_timeout_s:
                     self._drop(one, f"sent no request for {self._idle_timeout_s:g} s")
+                elif one.handover_key is not None and now - one.since > _HANDOVER_S:
+                    self._drop(one, f"took more than {_HANDOVER_S:g} s to ask for a key")
                 elif one.peer is not None and one.peer.is_expired(now_wall):
                     self._drop(one, _EXPIRED)
                 elif one.peer is not None and self._is_banned(one.peer.node):

@@ -102,7 +102,7 @@ class Outgoing(ProxyConnector):
             if tls is None:
                 return connection
             if tls.context is not self._credentials.client_context():  # begun under the key before
-                connection.close()
+                _abort(connection)
                 continue
             is_new = tls not in self._sessions
             try:
@@ -113,7 +113,7 @@ class Outgoing(ProxyConnector):
                 if self._is_banned(peer.node):
                     raise PeerUnreachable(f"{peer.node} {IS_BANNED}")
             except PeerError:
-                connection.close()
+                _abort(connection)
                 raise
             if is_new or (presented is own and not peer.is_expired(self._wall())):
                 return connection
@@ -136,6 +136,13 @@ class Outgoing(ProxyConnector):
             return await super()._wrap_create_connection(
                 on_connected, *others, timeout=aiohttp.ClientTimeout(), **options
             )
+
+
+def _abort(connection: Connection) -> None:
+    """Close without the shutdown of TLS, which waits for a peer that is not trusted."""
+    if connection.transport is not None:
+        connection.transport.abort()
+    connection.close()
 
 
 def connection_error(

@@ -1,0 +1,75 @@
+"""Real nodes in one process, with real TLS on loopback, and the commands that an operator types."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import AsyncExitStack
+
+import p2pfl
+from p2pfl.access.files import node_ring
+from p2pfl.lan.credentials.keys import SwarmKey
+from p2pfl.storage.state_files import KEYS_REQUEST, answer_of
+
+KEY = SwarmKey(bytes(range(16)))
+_PATIENCE_S = 60.0
+
+
+async def come_true(claim):
+    async with asyncio.timeout(_PATIENCE_S):
+        while not claim():  # noqa: ASYNC110 (there is no event for it)
+            await asyncio.sleep(0.02)
+
+
+class Devices(AsyncExitStack):
+    """Nodes by name. Each is given `KEY` unless told otherwise, so they share no user's ring."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder = folder
+        self.nodes = {}
+
+    async def start(self, name, *peers, **options):
+        options = {"key": None if "join" in options else KEY.text, "swarm": "shop"} | options
+        options = {"task": "digits-linear", "mdns": False, "bind": "127.0.0.1"} | options
+        starting = p2pfl.start_node(
+            name=name,
+            state_dir=self.folder / name,
+            peers=[self.nodes[one].address for one in peers],
+            step_s=0.05,
+            **options,
+        )
+        self.nodes[name] = await self.enter_async_context(starting)
+        return self.nodes[name]
+
+    async def meet(self, *names):
+        """Start nodes, and wait until each has all on its list."""
+        for place, name in enumerate(names):
+            await self.start(name, *names[:place])
+        await come_true(lambda: all(len(self.ring(one).members) == len(names) for one in names))
+
+    def ring(self, name):
+        return self.nodes[name].node.transport.handover.holder.ring
+
+    def saved_ring(self, name):
+        return node_ring(self.folder / name)
+
+    def sees(self, name):
+        return {peer.name for peer in self.nodes[name].peers}
+
+    def warnings(self, name):
+        return " ".join(self.nodes[name].status()["warnings"])
+
+    async def ask(self, name, **question):
+        request = self.folder / name / KEYS_REQUEST
+        return await asyncio.to_thread(answer_of, request, json.dumps(question), "")
+
+    async def lock_out(self, at, *members, shown=None):
+        return await self.ask(at, verb="lock-out", members=members, shown=shown)
+
+    async def code(self, at):
+        return (await self.ask(at, verb="pair"))["code"]
+
+
+def names(rows):
+    return [row["name"] for row in rows]
