@@ -14,7 +14,7 @@ knows: those made at it, and those of all with whom it has been through a calm.
 
 import zlib
 from collections import defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -175,8 +175,13 @@ class Checks:
         self._seen[host] = after
         if after.updates.any():
             self._log.last_model[host.disk.node] = after.updates
-        if before is None or before.node is not after.node:
+        if before is None:
             return
+        if before.node is not after.node:
+            if TABLE not in self._kinds.of:
+                return
+            # a new spec has replaced the node, whose model may have been replaced since
+            before = replace(before, lineage=0)
         # two exchanges at once can each take half of a new update, so a lost one proves nothing
         if before.lineage == after.lineage:
             return

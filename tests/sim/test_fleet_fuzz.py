@@ -57,7 +57,7 @@ FOUND_AT_OTHER_KINDS = {
     3044: "a site that a relay had denied never told it of its model again",
     3091: "after its first exchange with a relay, a node kept a mean without its lone training",
     4044: "a newcomer left out both of two sites that denied each other",
-    5128: "a restore began at a node that a new spec was replacing, and was lost",
+    5128: "a restore met a new spec",
 }
 
 
