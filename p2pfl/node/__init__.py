@@ -10,7 +10,8 @@ and in the simulator.
     exchange/        both ends of an exchange, and fetching a peer's model
     peers/           requests, discovery, probes, trust, and what peers publish
     members/         the record of members, and what operators have decided about them
-    mode.py          what differs between gossip, a run by epochs and a lockstep
+    mode.py          what differs between gossip, a run by epochs and a lockstep;
+                     `p2pfl/modes.py` chooses
     hooks.py         what the node asks of the features that stand on it
     status.py        the status shown to peers, users and tools
 """
