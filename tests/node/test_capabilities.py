@@ -8,7 +8,8 @@ import pytest
 from p2pfl.core.wire.capabilities import ALL, Capability
 from p2pfl.core.wire.messages import Probe
 from p2pfl.errors import UnknownMessageError
-from tests.node.swarm import TransportProxy, targets, virtual
+from p2pfl.ports import PeerAnnouncement
+from tests.node.swarm import ManualDiscovery, TransportProxy, targets, virtual
 
 GREETING = {"greeting": b"hello"}
 
@@ -74,6 +75,20 @@ async def test_an_outdated_node_is_left_out_and_named_once(swarm, caplog, outdat
     text = f"it runs p2pfl {release}, and must be upgraded to 0.17 or later"
     assert [one.text for one in first.incompatible.others.values()] == [text]
     assert caplog.text.count(f"is left out: {text}") == 2
+
+
+@pytest.mark.parametrize("version", ["0.16.0", "0.17.0"])
+@virtual
+async def test_a_node_that_calls_by_address_gets_weights_only_once_its_release_is_known(
+    swarm, version
+):
+    points = targets(2)
+    ours = swarm.start_averaging("a1", points[0], discovery=ManualDiscovery())
+    given = ManualDiscovery(PeerAnnouncement((ours.transport.address,)))
+    caller = swarm.start_averaging("b2", points[1], discovery=given)
+    as_release(caller, version)
+    await asyncio.sleep(10)
+    assert bool(caller.state.mixes) == bool(ours.state.mixes) == (version == "0.17.0")
 
 
 @pytest.mark.parametrize("version", ["0.17.0", "0.100.1", "1.0.0rc1"])

@@ -248,4 +248,4 @@ class Partners:
             self._free_version = self.rpc.members.table.version
             suspects = set(self.rpc.members.verified()).difference(self.rpc.members.alive())
             self._free = tuple([peer for peer in self.neighbours() if peer not in suspects])
-        return self.rpc.mixing(self._free)
+        return self.rpc.mixing(self.rpc.incompatible.of_fit_release(self._free))

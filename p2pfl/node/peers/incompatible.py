@@ -90,6 +90,7 @@ class Incompatible:
         undescribed: addresses of peers with another model, which are yet to be asked for it.
         expects_other_layouts: the nodes are agreeing on a model, so another one is no mistake.
         outdated: the peers that must be upgraded, by id.
+        unchecked: the ids of new members that have only said hello, which tells no release.
     """
 
     me: str
@@ -109,6 +110,7 @@ class Incompatible:
     undescribed: dict[str, None] = field(default_factory=dict)
     expects_other_layouts: bool = False
     outdated: dict[str, Outdated] = field(default_factory=dict)
+    unchecked: dict[str, None] = field(default_factory=dict)
 
     @cached_property
     def description(self) -> bytes:
@@ -169,6 +171,10 @@ class Incompatible:
         if packet.swarm != self.swarm:
             return None
         known, release = self.outdated.get(packet.sender), releases.release_of(packet)
+        if packet.recipient:
+            self.unchecked.pop(packet.sender, None)
+        elif packet.sender not in self.members.verified():
+            put_bounded(self.unchecked, packet.sender, None, self.limit)
         if release is None and known is not None and known.incarnation == packet.incarnation:
             release = known.release
         if release is None or not releases.is_outdated(release):
@@ -184,6 +190,12 @@ class Incompatible:
             log.warning("%s is left out: %s", named(peer.name, peer.address), text)
             self.recorder.notice("incompatible", text, peer.address)
         return Refused(Reason.VERSION, f"p2pfl on this device {releases.MUST_UPGRADE}")
+
+    def of_fit_release(self, peers: tuple[str, ...]) -> tuple[str, ...]:
+        """Return these members without those that are outdated, or may turn out to be."""
+        if not (self.outdated or self.unchecked):
+            return peers
+        return tuple(one for one in peers if one not in self.outdated and one not in self.unchecked)
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Remove these addresses from the list."""
