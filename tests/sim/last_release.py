@@ -30,6 +30,7 @@ _MOVED = {
     "p2pfl.lan.worker": "p2pfl.machine.worker",
     "p2pfl.lan import device": "p2pfl.machine import device",
     "_imports.install()": "",  # its import hook would change today's modules
+    "node.announcements.items()": "()",  # it looks for nodes of 0.3, which no world has
 }
 """What to replace in its sources, so that they find the shared modules where those are today."""
 
