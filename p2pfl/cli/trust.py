@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 import time
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +31,7 @@ from p2pfl.cli.options import (
     require_empty,
 )
 from p2pfl.cli.output import echo
+from p2pfl.core.membership.naming import SHORT_ID_DIGITS
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
@@ -35,6 +39,7 @@ from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_user_text
 from p2pfl.support.text import nfc, one_line, printable
 
+_GROUP_DIGITS = 4
 _PATH = UserPath(path_type=Path)
 _OUT = UserPath(dir_okay=False, path_type=Path)
 
@@ -460,7 +465,7 @@ def _check_replaceable(path: Path, node: str) -> None:
 
 
 @cert.command()
-@click.argument("node_id")
+@click.argument("words", metavar="NODE_ID", nargs=-1, required=True)
 @_ADMISSION_KEY
 @click.option(
     "--out",
@@ -470,15 +475,19 @@ def _check_replaceable(path: Path, node: str) -> None:
     help="Deny list to append the revocation to.",
 )
 @json_option
-def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
+def revoke(words: tuple[str, ...], key_file: str, out: Path, as_json: bool) -> None:
     """Revoke the node NODE_ID by adding a signed line to a deny list.
+
+    NODE_ID is as `p2pfl status` shows it. Its first eight digits will do if the node's certificate
+    lies in this folder, or beside the admission key.
 
     One running node with that list suffices: it gossips the revocation, and the others verify the
     signature. A revoked node needs a new key to be admitted again.
     """
     from p2pfl.lan.credentials import revocations
 
-    node, admission = keys.parse_node(node_id), SwarmKey.load(Path(key_file), ADMISSION)
+    admission = SwarmKey.load(Path(key_file), ADMISSION)
+    node = _whole_id(words, admission.tag, {Path(), Path(key_file).parent})
     known = revocations.read(out) if out.exists() else {}
     before = read_user_text(out, "deny list").encode() if out.exists() else b""
     revocation = revocations.sign(admission, node, int(time.time()))
@@ -493,6 +502,35 @@ def revoke(node_id: str, key_file: str, out: Path, as_json: bool) -> None:
         file=str(out),
         denied=count,
     )
+
+
+def _whole_id(words: Sequence[str], tag: str, folders: Iterable[Path]) -> str:
+    """Return the id that is given whole, or that of the one certificate whose id begins so.
+
+    Raises:
+        ConfigError: the words are no id, or no single certificate of this swarm fits.
+    """
+    # four short ids have as many digits as a whole one
+    if len(words) > 1 and any(len(word) != _GROUP_DIGITS for word in words):
+        raise ConfigError("give one id; repeat the command for each further node")
+    short = "".join("".join(words).split()).lower()
+    if not re.fullmatch(f"[0-9a-f]{{{SHORT_ID_DIGITS},{keys.NODE_DIGITS - 1}}}", short):
+        return keys.parse_node(" ".join(words))
+    found: dict[str, Path] = {}
+    for file in sorted(one for folder in folders for one in folder.glob("*.crt") if one.is_file()):
+        with suppress(ConfigError):
+            chain = certificates.Chain.read(file)
+            if chain.tag == tag and chain.owner.node.startswith(short):
+                found[chain.owner.node] = file
+    if len(found) != 1:
+        fits = "several certificates here fit" if found else "no certificate here fits"
+        raise ConfigError(
+            f"{short} is only the beginning of an id, and {fits} it; give the whole id, which "
+            "`p2pfl status --json` shows at any member"
+        )
+    ((node, file),) = found.items()
+    echo(one_line(f"{short} is taken for the node of {file}"), err=True)
+    return node
 
 
 # --- evidence ------------------------------------------------------------------------------------

@@ -273,6 +273,20 @@ def test_revocations_accumulate_in_a_deny_list(here: Path) -> None:
     assert "expected: admission key" in refusal("cert", "revoke", anna, "--key-file", "swarm.key")
 
 
+def test_an_id_is_revoked_as_the_status_shows_it(here: Path) -> None:
+    anna, boris = NodeKey.new(), NodeKey.new()
+    certificate(here / "anna.crt", anna)
+    written(here / "foreign.crt", issued(SwarmKey.new(ADMISSION), boris.public, 0, 2e9).pem)
+    revoke = "cert", "revoke", "--key-file", "admission.key"
+    assert "`p2pfl status --json`" in refusal(*revoke, boris.node[:8])
+    assert "give one id" in refusal(*revoke, *[anna.node[:8]] * 4)
+    assert "not a node id" in refusal(*revoke, anna.node[:7])
+    assert not (here / "denied.jsonl").exists()
+    assert "anna.crt" in p2pfl(*revoke, anna.node[:8]).stderr
+    output(*revoke, *group_digits(boris.node).split())
+    assert set(revocations.read(here / "denied.jsonl")) == {anna.node, boris.node}
+
+
 # --- evidence ------------------------------------------------------------------------------------
 
 
