@@ -12,6 +12,7 @@ import re
 import signal
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -22,11 +23,12 @@ from click.testing import CliRunner
 from p2pfl import start_node
 from p2pfl.cli import cli
 from p2pfl.core.events import Started
+from p2pfl.core.membership.naming import name_tag
 from p2pfl.lan.credentials.certificates import Credentials, issue
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.discovery.announcement import keyed_name
-from p2pfl.lan.discovery.diagnostics import peer_findings
-from p2pfl.lan.transport.status_request import request_statuses
+from p2pfl.lan.discovery.diagnostics import peer_findings, site_findings
+from p2pfl.lan.transport.status_request import StatusReply, request_statuses
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.storage.identity import JOURNAL, node_key
 from p2pfl.storage.journal import last_address
@@ -157,7 +159,7 @@ class StatusOnly(FakeService):
     """A node, as far as the doctor sees one."""
 
     def status(self) -> dict[str, Any]:
-        return {"node": "ab" * 16}
+        return {"node": "ab" * 16, "swarm": "shop", "version": "0.17.0"}
 
 
 DAY_S = 86_400.0
@@ -206,6 +208,27 @@ async def test_the_doctor_distinguishes_open_from_keyed_nodes() -> None:
         assert "is of a swarm with a key (key-0000000000000000)" in finding.text
         (finding,) = await peer_findings([keyed], keyed_name(mine.tag), None, None, 1.0, mine)
         assert "is of a swarm with another key" in finding.text
+
+
+async def test_the_doctor_names_the_same_key_under_another_name_and_the_reverse() -> None:
+    key = SwarmKey.new()
+    mine, swarm = Credentials.observer(key), keyed_name(key.tag)
+
+    async def examined(peer: PeerAnnouncement, name: str, ours: StatusReply | None = None) -> str:
+        (finding,) = await peer_findings([peer], swarm, None, None, 1.0, mine, ours, name=name)
+        return f"{finding.verdict}: {finding.text}"
+
+    async with serving(StatusOnly(), credentials=Credentials.member(NodeKey.new(), key)) as server:
+        peer = PeerAnnouncement((server.address,), "ab" * 16, swarm)
+        assert (await examined(peer, "shop")).startswith("ok")
+        assert re.match("wrong.*is named 'shop', not 'shopp'", await examined(peer, "shopp"))
+        *_, given = await site_findings([server.address], mine, name="shopp")
+        assert "is named 'shop', not 'shopp'" in given.text
+    peer = replace(peer, swarm=keyed_name("0" * 16), name_tag=name_tag("shop"))
+    assert re.match("wrong.*another key.*two swarms named 'shop'", await examined(peer, "shop"))
+    assert (await examined(peer, "attic")).startswith("info")
+    ours = StatusReply("", "node", {"keys": {"locked_out": {peer.node: "laptop"}}})
+    assert re.match("info.*is locked out", await examined(peer, "shop", ours))
 
 
 # --- a strict swarm -------------------------------------------------------------------------------

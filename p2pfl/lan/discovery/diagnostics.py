@@ -26,6 +26,7 @@ from zeroconf import Error as ZeroconfError
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo
 
 from p2pfl.core.events import Outcome
+from p2pfl.core.membership.naming import name_tag
 from p2pfl.errors import NetworkError
 from p2pfl.lan.addresses import join, parse
 from p2pfl.lan.credentials.certificates import Credentials, format_utc
@@ -134,6 +135,13 @@ keyed swarm | info | peer | {who} is of a swarm with a key ({theirs}), but no ke
     → if it should learn with this one, start both, and this command, with that key ({key})
 other key | info | peer | {who} is of a swarm with another key ({theirs})
     → if it should learn with this one, give both devices the same key: `p2pfl key show`
+other name | wrong | peer | {who} has this key, but its swarm is named '{theirs}', not '{name}'
+    → if they belong together, start both with the same --swarm
+same name | wrong | peer | {who} has another key ({theirs}), so two swarms named '{name}' train
+    apart
+    → if they belong together, run `p2pfl pair` at one, and start the other with `--join CODE`; in a
+    strict swarm, give it a certificate from `p2pfl cert issue`
+locked out | info | peer | {who} is locked out of this swarm, and still runs
 other version | wrong | peer | {who}: {why}
     → install the same version of p2pfl on both devices
 outdated | wrong | peer | {who} is left out: {why}
@@ -253,9 +261,10 @@ async def diagnose(
         port: the local node's port; None finds the node by mDNS.
         swarm, layout, version: what peers are compared with; None takes it from a local node.
         seconds: how long to browse for peers.
-        credentials: if given, peers are compared with their tag instead of `swarm`.
+        credentials: if given, peers are compared with their tag too.
         peers: `host:port` of nodes that mDNS cannot find, to be tried too.
     """
+    name = None if credentials is None else swarm
     swarm = swarm if credentials is None else keyed_name(credentials.tag)
     try:
         found = survey(interfaces)
@@ -266,7 +275,7 @@ async def diagnose(
     findings = [*interface_findings(found), daemon_finding()]
     findings += _findings(site_diagnostics.wsl_checks(found))
     if not used:
-        return findings + await site_findings(peers, credentials)
+        return findings + await site_findings(peers, credentials, name=name)
     sources = [
         (interface, source) for interface in used for source in multicast_addresses(interface)
     ]
@@ -291,19 +300,25 @@ async def diagnose(
         ips = hosts or [scoped(a) for interface in used for a in interface.addresses]
         local = [PeerAnnouncement(tuple(join(ip, port) for ip in ips))]
     replies = await request_statuses([a for peer in local for a in peer.addresses], credentials)
-    ours = next((reply for reply in replies if reply.outcome == "node"), None)
+    answers = [reply for reply in replies if reply.outcome == "node"]
+    ours = next((one for one in answers if one.text("swarm") == name), next(iter(answers), None))
+    if credentials is not None and ours is not None:
+        name = name or ours.text("swarm")
     if port is not None and ours is not None:
         reported = ours.text("node"), swarm or ours.text("swarm"), layout or ours.text("layout")
         local = [PeerAnnouncement(local[0].addresses, *reported, name=ours.text("name"))]
-    findings += [reachability_finding(peer, replies, "this device's node") for peer in local]
+    findings += [_node_finding(peer, replies, "this device's node", name) for peer in local]
     if not local:
         findings += [await listener_finding(host) for host in hosts]
     if len({(peer.swarm, peer.layout, peer.version) for peer in local}) == 1:
         # Compare with the local nodes only if they agree with each other.
         swarm, layout = swarm or local[0].swarm, layout or local[0].layout
         version = version or local[0].version
-    near = await peer_findings(others, swarm, layout, version, seconds, credentials, ours)
-    far = await site_findings(peers, credentials, ours, [peer.node for peer in listening.result()])
+    near = await peer_findings(
+        others, swarm, layout, version, seconds, credentials, ours, name=name
+    )
+    nearby = [peer.node for peer in listening.result()]
+    far = await site_findings(peers, credentials, ours, nearby, name=name)
     if ours is not None:
         asked = {*peers, *(address for peer in others for address in peer.addresses)}
         far += _findings(site_diagnostics.outdated_callers(ours, asked))
@@ -489,13 +504,17 @@ async def peer_findings(
     seconds: float,
     credentials: Credentials | None = None,
     ours: StatusReply | None = None,
+    *,
+    name: str | None = None,
 ) -> list[Finding]:
     """Check that peers are compatible and reachable, and that they can reach this device.
 
     Args:
         ours: the status of this device's node.
+        name: of a swarm with a key, whose tag is in `swarm`.
     """
     findings: list[Finding] = []
+    locked_out = _status_table(ours, "keys", "locked_out") if ours else {}
     same_swarm = [peer for peer in others if swarm is None or peer.swarm in (None, swarm)]
     replies = await request_statuses(
         [a for peer in same_swarm for a in peer.addresses], credentials
@@ -507,11 +526,15 @@ async def peer_findings(
     for peer in others:
         who = _label(peer)
         if peer not in same_swarm:
-            if is_keyed(peer.swarm):
+            if peer.node in locked_out:
+                check = "locked out"
+            elif name is not None and peer.name_tag == name_tag(name):
+                check = "same name"
+            elif is_keyed(peer.swarm):
                 check = "other key" if credentials else "keyed swarm"
             else:
                 check = "open swarm" if is_keyed(swarm) else "other swarm"
-            findings.append(_finding(check, who=who, theirs=peer.swarm, swarm=swarm))
+            findings.append(_finding(check, who=who, theirs=peer.swarm, swarm=swarm, name=name))
             continue
         if mismatch := incompatibility(peer, swarm, layout, version):
             is_version = version is not None and peer.version != version
@@ -519,7 +542,7 @@ async def peer_findings(
             findings.append(_finding(check, who=who, why=mismatch))
         elif answer := next((a for a in replies if a.status and a.text("node") == peer.node), None):
             findings += _findings(site_diagnostics.release_checks(answer))
-        findings.append(reachability_finding(peer, replies, "peer"))
+        findings.append(_node_finding(peer, replies, "peer", name))
     local_findings = [] if ours is None else own_findings(ours, replies)
     if not others and not local_findings:
         findings.append(_finding("nobody", seconds=seconds))
@@ -531,20 +554,36 @@ async def site_findings(
     credentials: Credentials | None,
     ours: StatusReply | None = None,
     nearby: Sequence[str | None] = (),
+    *,
+    name: str | None = None,
 ) -> list[Finding]:
     """Check the proxy, the given peers, and how this device's node reaches other sites.
 
     Args:
         ours: the status of this device's node.
         nearby: ids of the nodes that mDNS sees.
+        name: of the swarm, if it has a key.
     """
     checks = list(site_diagnostics.proxy_checks(credentials))
     has_members = ours is not None and bool(site_diagnostics.live_members(ours.status))
     if ours is not None:
         checks += site_diagnostics.member_checks(ours, nearby)
     addresses = [*peers, *site_diagnostics.silent_peers(ours)]
-    checks += await site_diagnostics.peer_checks(addresses, credentials, has_members=has_members)
+    checks += await site_diagnostics.peer_checks(
+        addresses, credentials, has_members=has_members, name=name
+    )
     return _findings(checks)
+
+
+def _node_finding(
+    peer: PeerAnnouncement, replies: Sequence[StatusReply], topic: str, name: str | None
+) -> Finding:
+    """Check that a node answers, and is of the swarm with this name, which mDNS does not show."""
+    for reply in replies:
+        is_its = reply.address in peer.addresses and reply.text("node") == peer.node
+        if is_its and (check := site_diagnostics.name_check(reply, name)):
+            return _finding(check[0], **check[1])
+    return reachability_finding(peer, replies, topic)
 
 
 def reachability_finding(

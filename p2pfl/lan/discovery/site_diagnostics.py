@@ -96,6 +96,14 @@ def release_checks(reply: StatusReply) -> Iterator[Check]:
         yield "outdated", {"who": _label(reply), "why": releases.upgrade_text(release)}
 
 
+def name_check(reply: StatusReply, name: str | None) -> Check | None:
+    """Report a node that has the key of the swarm with this name, but calls its own otherwise."""
+    theirs = reply.text("swarm")
+    if name is None or theirs in (None, name):
+        return None
+    return "other name", {"who": _label(reply), "theirs": theirs, "name": name}
+
+
 def outdated_callers(ours: StatusReply, asked: Collection[str]) -> Iterator[Check]:
     """Report the outdated nodes that only this device's node knows, such as those behind a NAT.
 
@@ -118,12 +126,17 @@ def _label(reply: StatusReply) -> str:
 
 
 async def peer_checks(
-    addresses: Sequence[str], credentials: Credentials | None, *, has_members: bool
+    addresses: Sequence[str],
+    credentials: Credentials | None,
+    *,
+    has_members: bool,
+    name: str | None = None,
 ) -> list[Check]:
     """Connect to each address as a node would; one that answers is enough to join.
 
     Args:
         has_members: this device's node has joined already.
+        name: of the swarm, if it has a key.
     """
     replies = await request_statuses(addresses, credentials, _FAR_S) if addresses else []
     if not (has_members or any(reply.outcome == "node" for reply in replies)):
@@ -132,7 +145,9 @@ async def peer_checks(
     checks: list[Check] = []
     for reply in replies:
         facts = {"topic": "peer", "why": reply, "port": parse(reply.address)[1]}
-        if reply.outcome == "node":
+        if misnamed := name_check(reply, name):
+            checks.append(misnamed)
+        elif reply.outcome == "node":
             check = "late" if reply.is_late else "answers"
             checks.append((check, {"topic": "peer", "who": _label(reply), "where": reply.address}))
             checks += release_checks(reply)
