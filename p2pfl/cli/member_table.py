@@ -63,5 +63,7 @@ def _standing(node: Mapping[str, Any]) -> str:
     if state == DENIED and node["denied_at"]:
         return f"{DENIED} at {node['denied_at']}"
     words = [state] if state in _NOT_ALIVE else [Status.ALIVE, "" if state in _USUAL else state]
+    words += [DENIED] if node["denied"] and state != DENIED else []
+    words += [format_value(alert, "text") for alert in node["alerts"]]
     words += ["overloaded"] if node["overloaded"] else []
     return ", ".join(filter(None, (*words, node["reach"])))

@@ -45,6 +45,7 @@ _COLOURS = {
     "dead": "bold red",
     "absent": "red",
     "denied": "magenta",
+    "locked out": "magenta",
 }
 
 _CSS = """

@@ -36,7 +36,9 @@ _SLOW_ON_PURPOSE = "throttled", "resting", "downloading"
 LEFT = "left"
 """State of a member that shut down gracefully."""
 
-FORMER = ABSENT, GIVEN_UP, RETIRED, DENIED = "absent", "given up", "retired", "denied"
+ABSENT, GIVEN_UP, RETIRED = "absent", "given up", "retired"
+DENIED, LOCKED_OUT = "denied", "locked out"
+FORMER = ABSENT, GIVEN_UP, RETIRED, DENIED, LOCKED_OUT
 """States of a node that is no member now; `node/members/record.py` has the terms."""
 
 MIN_HEARD_OF = 20
@@ -105,7 +107,7 @@ FIELDS = (
     Field("plan_left", "plan left", "what is left of its data plan", "bytes"),
     Field("downloaded", "downloaded", "share of the swarm's model that it has pulled", "ratio"),
     Field("told_ago_s", "updated", "age of these figures", "ago", ""),
-    Field("remarks", "remarks", "overload, refusals, faults and throttling", "text"),
+    Field("remarks", "remarks", "alerts, overload, refusals, faults and throttling", "text"),
     Field("incarnation", "incarnation", "how often it was started", "count", ""),
     Field("address", "address", "network address", "text"),
     Field("node", "id", "node id", "text"),
@@ -355,6 +357,10 @@ def _absent(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
         one["node"]: {**one, "state": GIVEN_UP if one["is_given_up"] else ABSENT}
         for one in status.get("absent") or ()
     }
+    keys, members = status.get("keys") or {}, {one["node"] for one in status["members"]}
+    unconfirmed = keys.get("unconfirmed", {})
+    for node in [one for one in unconfirmed if one not in members][:_DENIED_SHOWN]:
+        found.setdefault(node, {"name": unconfirmed[node], "state": ABSENT})
     for node, name in (status.get("retired") or {}).items():
         found[node] = {"name": name, **found.get(node, {}), "state": RETIRED}
     equivocators = [node for node, why in status["suspended"].items() if Reason.EQUIVOCATION in why]
@@ -362,6 +368,10 @@ def _absent(status: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     strangers = [node for node in banned if node not in found]
     for node in [*found.keys() & set(banned), *strangers[:_DENIED_SHOWN]]:
         found[node] = {**found.get(node, {}), "state": DENIED}
+    locked_out, known = keys.get("locked_out", {}), {*found, *members}
+    forgotten = [node for node in locked_out if node not in known]
+    for node in [*known.intersection(locked_out), *forgotten[-_DENIED_SHOWN:]]:
+        found[node] = {**found.get(node, {}), "name": locked_out[node], "state": LOCKED_OUT}
     return found
 
 
@@ -397,8 +407,17 @@ def _node(
         "suspended": status["suspended"].get(node),
         "denied": node in status["denied"],
         "denied_at": absence.get("denied_at"),
+        "alerts": _alerts(node, status, absence),
     }
     return data | {"remarks": remarks(data)}
+
+
+def _alerts(node: str, status: Mapping[str, Any], absence: Mapping[str, Any]) -> list[str]:
+    """Return what an operator must know of a node besides its state, in a few words each."""
+    if absence.get("state") == LOCKED_OUT:
+        return [RETIRED] if node in (status.get("retired") or ()) else []
+    is_unconfirmed = node in (status.get("keys") or {}).get("unconfirmed", ())
+    return [*["new key not confirmed"] * is_unconfirmed, *status.get("alerts", {}).get(node, ())]
 
 
 def _is_here(member: Mapping[str, Any], absence: Mapping[str, Any]) -> bool:
@@ -431,12 +450,13 @@ def _heard_ago_s(
 
 
 def remarks(node: Mapping[str, Any]) -> str:
-    """Summarise a node's denial, overload, suspension, refusals, faults and throttling."""
+    """Summarise a node's denial, alerts, overload, suspension, refusals, faults and throttling."""
     counts: Mapping[str, int] = node["refusals"]
     refused = {why: times for why, times in counts.items() if why in _REFUSALS}
     faults = {why: times for why, times in counts.items() if why not in _REFUSALS}
     where = f"at {node['denied_at']}" if node.get("denied_at") else "by this node's owner"
     parts = [f"denied {where}"] if node["denied"] else []
+    parts += node.get("alerts", ())
     parts += ["overloaded"] if node.get("overloaded") else []
     parts += [f"suspended: {_format_counts(node['suspended'])}"] if node["suspended"] else []
     parts += [f"refused: {_format_counts(refused)}"] if refused else []

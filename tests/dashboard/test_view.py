@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pfl.cli.member_table import member_lines
 from p2pfl.cli.watch_view import View
 from p2pfl.dashboard.view import HEARD_OF, OPTIONAL, format_value, number
 from tests.dashboard.builders import (
@@ -45,7 +46,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
     keys = {field["key"] for field in found["fields"]}
     assert set(found["nodes"][0]) == keys | OPTIONAL | {
         *("is_self", "addresses", "throttled", "refusals", "suspended", "denied"),
-        *("denied_at", "overloaded"),
+        *("denied_at", "overloaded", "alerts"),
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])
 
@@ -83,6 +84,18 @@ def test_the_banner_names_the_absent_and_nobody_who_is_not_waited_for() -> None:
     assert FakeDashboard(found).view()["absences"] == ["keeping classes of ff", "99, bb are absent"]
     ended = status(absent=absent, progress={"state": "ended"})
     assert FakeDashboard(ended).view()["absences"] == []
+
+
+def test_the_table_shows_who_is_locked_out_and_who_has_not_confirmed_the_key() -> None:
+    relay, old = "e" * 32, "f" * 32
+    keys = {"locked_out": {BORIS: "b", old: "f"}, "unconfirmed": {CHLOE: "c", relay: "e"}}
+    found = status(member(BORIS), member(CHLOE), member(DORA), keys=keys, retired={old: "f"})
+    rows = {node: (row["state"], row["remarks"]) for node, row in shown(found).items()}
+    assert (rows[BORIS], rows[old]) == (("locked out", ""), ("locked out", "retired"))
+    assert (rows[relay], rows[DORA][1]) == (("absent", "new key not confirmed"), "")
+    text = "\n".join(member_lines(found | {"neighbours": []}))
+    assert (text.count("locked out"), text.count("alive, new key not confirmed")) == (2, 1)
+    assert "2 locked out" in View(FakeDashboard(found).view()).counts
 
 
 def test_the_alarms_of_present_members_get_a_banner() -> None:

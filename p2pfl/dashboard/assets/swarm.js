@@ -42,6 +42,7 @@ export const STATES = {
   "given up": ["has been away for a week, or another device has replaced it", dash],
   retired: ["has gone for good, as an operator has said", dash],
   denied: ["is shut out, so nothing is exchanged with it", cross],
+  "locked out": ["did not get the swarm's new key; what it has taught stays", cross],
   unknown: ["has not reported its status", circle(0.6)],
   [HEARD_OF]: ["is known only from rumours and may not exist", circle(0.6) + circle(0.3)],
   up: ["trains and mixes", circle(1)],
@@ -50,7 +51,7 @@ export const STATES = {
   ended: ["has come to the end of its program or epochs", circle(1)],
   "not there yet": ["was not started yet", circle(0.6) + circle(0.3)],
 };
-const NO_MEMBER = ["given up", "retired", "denied"];
+const NO_MEMBER = ["given up", "retired", "denied", "locked out"];
 const GONE = ["dead", "leaving", "left", "down", "not there yet", "absent", ...NO_MEMBER];
 
 export const stateOf = (node) => (Object.hasOwn(STATES, node.state) ? node.state : "unknown");
