@@ -253,6 +253,31 @@ def check_trained(state_dir: Path, found: CheckpointFile, choice: str | None) ->
     echo(f"warning: {text}", err=True)
 
 
+def _trained_on_without(provenance: Provenance, latest: Provenance | None) -> list[str]:
+    """Name the denied and the retired trainers of a model that has trained on without them.
+
+    Args:
+        latest: of the node's checkpoint, since a sealed model does not store who was denied.
+    """
+    seal = provenance.sealed.seal if provenance.sealed else None
+    state = (latest if seal and latest else provenance).node_state
+    trainers, together = tuple(provenance.trained_by), provenance.contributors
+    names = {node: provenance.trained_by.get(node, node[:8]) for node in state.excluded}
+    names |= {one.node: one.name for one in state.retirements if not one.has_returned}
+    names |= {one.node: one.name for one in state.denials if not one.is_lifted}
+    if seal is not None:  # its contributors are all who have ever trained it
+        names |= seal.retired_by_id
+        together = {n: s for n, s in seal.candidate.roster.items() if n not in seal.retired_by_id}
+    elif provenance.has_drifted:
+        together = {}
+    is_known = bool(trainers) and provenance.run == 1
+    return sorted(
+        f"{name} ({node[:8]})"
+        for node, name in names.items()
+        if node not in together and (node.startswith(trainers) or not is_known)
+    )
+
+
 def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:
     """Say what the user should know about a chosen model and its alternatives."""
     from p2pfl.core.results.provenance import TOLERANCE, gain
@@ -265,6 +290,12 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
     notes = []
     if sealed is not None and sealed.shortfall:
         notes.append(one_line(f"this result is partial, as {sealed.shortfall}"))
+    without = _trained_on_without(
+        found.saved.provenance, listing.latest and listing.latest.provenance
+    )
+    if names := list_text(without, 5):
+        why = "since a denied or retired member's classes are not kept"
+        notes.append(one_line(f"it may lack the classes that only {names} had, {why}"))
     if choice is not None or listing.latest is None:
         return notes
     chosen, latest = found.saved.provenance, listing.latest.provenance
@@ -277,7 +308,7 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
     if chosen.steps_apart:
         notes.append("it may have forgotten what only the missing members knew")
         if listing.shared is not None:
-            notes[0] += (
+            notes[-1] += (
                 f"; --model shared takes the last of all, age "
                 f"{steps_of(listing.shared.provenance.age)}"
             )

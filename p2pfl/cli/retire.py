@@ -14,6 +14,7 @@ from p2pfl.cli.costs import announce_costs
 from p2pfl.cli.options import combine, json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.support import shell
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 
@@ -68,7 +69,11 @@ def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
 
     MEMBER is its name or id, as `p2pfl status` shows them. All members learn of it, also those that
     return later. They refuse that device, and do not wait for it. A run with --members then ends.
-    What the device has taught stays in the model; `p2pfl restore` goes back to an earlier one.
+    Classes that only this device had fade. `p2pfl restore` goes back to a model from before its
+    training.
+
+    The device keeps the swarm's key, which admits it under a new id. For a lost device, use
+    `p2pfl lock-out`, which changes the key and keeps its classes.
 
     A private swarm stops training once it has fewer members than privacy.members.
     """
@@ -82,6 +87,7 @@ def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
         "what it has taught stays in the model, unless you go back with `p2pfl restore`",
         *_losses(answer),
         *_reached(answer),
+        *_way_back_in(answer, at),
     ]
     if_unable = (
         "so the device can still reach the swarm's model through {}; "
@@ -181,6 +187,24 @@ def _losses(answer: Mapping[str, Any]) -> Iterator[str]:
             f"this run needs {answer['run_members']} sites; if it was one of them, the run ends "
             "now with a partial result"
         )
+
+
+def _way_back_in(answer: Mapping[str, Any], at: str | None) -> Iterator[str]:
+    """Say what a denial, which binds only an id, leaves open to the device."""
+    match answer.get("access"):
+        case "keyed":
+            where = "" if at is None else f" --at {shell.quote(at)}"
+            yield (
+                "the swarm's key still admits that device under a new id; if it is lost, change "
+                f"the key with `p2pfl lock-out {answer['node'][:8]}{where}`"
+            )
+        case "strict":
+            yield (
+                "its certificate stays valid, and any member can allow it; if it is lost, run "
+                f"`p2pfl cert revoke {answer['node']} --key-file admission.key`"
+            )
+        case "open":
+            yield "this swarm is open, so that device can join again under a new id"
 
 
 def _reached(answer: Mapping[str, Any]) -> Iterator[str]:

@@ -57,7 +57,8 @@ async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     if member not in node.member_record.denied():
         raise ConfigError(_overruled(node, member, "allowed"))
     reach = {"cut_off": cut_off, **denying.spreading.reach()}
-    return _without(node, absences, member, names.of(member)) | reach
+    access = "locked out" if member in names.locked_out else _access(node)
+    return _without(node, absences, member, names.of(member)) | reach | {"access": access}
 
 
 async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
@@ -121,6 +122,13 @@ def _without(node: Node, absences: Absence, member: str, name: str) -> dict[str,
         "fading_classes": absences.only_of(member),
         "run_members": node.current_run.members_needed if node.current_run else 0,
     }
+
+
+def _access(node: Node) -> str:
+    """Name the kind of swarm, which decides what a denied device can do under another id."""
+    if not node.transport.authenticates:
+        return "open"
+    return "strict" if node.trust.signer and node.trust.signer.is_strict else "keyed"
 
 
 def _in_gossip(node: Node, verb: str, *, is_study: bool) -> Absence:

@@ -21,6 +21,7 @@ class MemberNames:
         record = self._record = node.member_record
         self._retired = record.retired()
         self._denied = record.denied()
+        self.locked_out = node.describe_keys()["locked_out"] if node.describe_keys else {}
         self._names = {one.node: one.name for one in record.retirements.values()}
         self._names |= {one.node: one.name for one in record.denials.values()}
         self._names |= node.current_run.trained_by() if node.current_run else {}
@@ -34,32 +35,33 @@ class MemberNames:
         """Return a member's name, as a packet can carry it."""
         return printable(self._names[member])[:64]
 
-    def find(self, word: str, likely: Collection[str] | None = None) -> str:
+    def find(self, word: str, likely: Collection[str] = ()) -> str:
         """Return the id of the one member that has this name, or an id that begins so.
 
+        A former member counts like a live one, since a lost device and its replacement often have
+        the same name.
+
         Args:
-            likely: only these count if one of them fits; by default the live and the awaited. So
-                does a denied one, or a repeated command would pass on to its successor.
+            likely: only these count if one of them fits.
 
         Raises:
             ConfigError: none fits, or several do.
         """
-        record = self._record
-        if likely is None:
-            likely = record.here | record.present | record.away | self._denied.keys()
         return find_member(word, self._names, likely, self._state_of)
 
     def _state_of(self, member: str) -> str:
         record = self._record
         if member == record.me:
             return "this node"
+        if member in self.locked_out:
+            return "locked out"
         if member in self._denied:
             return "denied"
         if member in record.here:
             return "live"
         if member in self._retired:
             return "retired"
-        if member not in record.away:
-            return "not awaited"
+        if member not in record.known or not record.known[member].date:
+            return "awaited" if member in record.away else "not awaited"
         since = datetime.fromtimestamp(max(int(record.known[member].date), 0), UTC)
-        return f"awaited since {since:%Y-%m-%d %H:%M} UTC"
+        return f"{'awaited' if member in record.away else 'gone'} since {since:%Y-%m-%d %H:%M} UTC"

@@ -13,7 +13,8 @@ from click.testing import CliRunner
 
 from p2pfl.access import calls, codes, files
 from p2pfl.access.ring import RING_BYTES_MAX, LockOut, Ring
-from p2pfl.cli import pair
+from p2pfl.cli import pair, retire
+from p2pfl.cli.inspect import format_status
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
@@ -185,3 +186,15 @@ async def test_the_commands_print_the_code_and_who_lacks_the_key(devices):
     done = await asyncio.to_thread(CliRunner().invoke, pair.lock_out, ["laptop", *at])
     assert done.exit_code == 0 and "locked out: laptop" in done.stdout
     assert "not yet confirmed by clara" in done.stderr
+
+
+async def test_a_denial_says_that_the_key_admits_the_device_until_it_is_locked_out(devices):
+    await devices.meet("anna", "laptop")
+    words = ["laptop", "--at", str(devices.folder / "anna")]
+    done = await asyncio.to_thread(CliRunner().invoke, retire.deny, words)
+    assert "the swarm's key still admits that device" in done.stdout
+    assert f"`p2pfl lock-out {devices.nodes['laptop'].id[:8]} --at " in done.stdout
+    await devices.lock_out("anna", "laptop")
+    done = await asyncio.to_thread(CliRunner().invoke, retire.deny, words)
+    assert done.exit_code == 0 and "still admits" not in done.stdout
+    assert "locked out, denied" in format_status(devices.nodes["anna"].status())

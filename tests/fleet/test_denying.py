@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
+from p2pfl.cli.models import _trained_on_without
 from p2pfl.core.results.node_state import Denial
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX, Revocation
 from p2pfl.errors import ConfigError
-from p2pfl.fleet.member_commands import allow, deny
+from p2pfl.fleet.member_commands import allow, deny, retire
 from p2pfl.node.members.decision_table import KEPT_MAX
 from p2pfl.node.status import describe
 from tests.absence.test_absences import kept, play
@@ -173,3 +174,43 @@ def test_a_node_that_is_shutting_down_confirms_no_denial_that_it_cannot_save():
             await asyncio.wait_for(deny_at(a, "c"), 20)
 
     play(story)
+
+
+def test_a_name_is_refused_that_a_lost_device_shares_with_its_replacement():
+    async def story(world, a, b, c, d):
+        lost = c.node.id
+        await world.stop(c)
+        world.wipe(c)
+        world.start(c)
+        await asyncio.sleep(3)
+        assert a.node.member_record.known[lost].is_given_up
+        for command in (deny, retire):
+            with pytest.raises(ConfigError, match=f"{lost[:8]}: gone since") as refusal:
+                await command(a.node, "c", is_study=False)
+            assert f"{c.node.id[:8]}: live" in str(refusal.value)
+        assert (await deny_at(a, lost[:8]))["node"] == (await allow_at(a, "c"))["node"] == lost
+
+    play(story)
+
+
+@pytest.mark.parametrize(("command", "seal"), [(deny, True), (deny, False), (retire, True)])
+def test_a_model_that_has_trained_on_without_a_member_says_whose_classes_it_may_lack(command, seal):
+    async def lacking(host):
+        if seal:
+            host.node.sealer.sealing.ask_for_seal()
+        await asyncio.sleep(4)
+        await host.node.prepare_export()
+        provenance = host.disk.choose(host.node.result().name).saved.provenance
+        assert (provenance.sealed is not None) == seal
+        return _trained_on_without(provenance, host.disk.choose("latest").saved.provenance)
+
+    async def story(world, a, b, c, d):
+        gone = c.node.id
+        assert await lacking(a) == []
+        await world.stop(c)
+        assert await lacking(a) == []
+        await command(a.node, "c", is_study=False)
+        await asyncio.sleep(2)
+        assert await lacking(b) == [f"c ({gone[:8]})"]
+
+    play(story, seal=seal)

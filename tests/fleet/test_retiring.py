@@ -223,7 +223,7 @@ def test_a_node_that_may_not_finish_may_not_retire():
 
 
 @pytest.mark.slow
-def test_namesakes_are_listed_with_their_states_and_without_the_replaced():
+def test_namesakes_are_listed_with_their_states():
     async def story(world, a, b, c, d):
         await world.stop(c)
         world.wipe(c)
@@ -236,7 +236,7 @@ def test_namesakes_are_listed_with_their_states_and_without_the_replaced():
         await asyncio.sleep(2)
         with pytest.raises(ConfigError, match=rf"\({awaited[:8]}: awaited since ") as refusal:
             await retire_at(a, "c")
-        assert (str(refusal.value).count("c ("), ": live)" in str(refusal.value)) == (2, True)
+        assert (str(refusal.value).count("c ("), ": live)" in str(refusal.value)) == (3, True)
         assert (await retire_at(a, awaited[:8]))["node"] == awaited
 
     play(story)
