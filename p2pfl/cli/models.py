@@ -290,10 +290,8 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
     notes = []
     if sealed is not None and sealed.shortfall:
         notes.append(one_line(f"this result is partial, as {sealed.shortfall}"))
-    without = _trained_on_without(
-        found.saved.provenance, listing.latest and listing.latest.provenance
-    )
-    if names := list_text(without, 5):
+    newest = listing.latest.provenance if listing.latest else None
+    if names := list_text(_trained_on_without(found.saved.provenance, newest), 5):
         why = "since a denied or retired member's classes are not kept"
         notes.append(one_line(f"it may lack the classes that only {names} had, {why}"))
     if choice is not None or listing.latest is None:

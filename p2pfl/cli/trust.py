@@ -31,7 +31,6 @@ from p2pfl.cli.options import (
     require_empty,
 )
 from p2pfl.cli.output import echo
-from p2pfl.core.membership.naming import SHORT_ID_DIGITS
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
@@ -510,6 +509,8 @@ def _whole_id(words: Sequence[str], tag: str, folders: Iterable[Path]) -> str:
     Raises:
         ConfigError: the words are no id, or no single certificate of this swarm fits.
     """
+    from p2pfl.core.membership.naming import SHORT_ID_DIGITS
+
     # four short ids have as many digits as a whole one
     if len(words) > 1 and any(len(word) != _GROUP_DIGITS for word in words):
         raise ConfigError("give one id; repeat the command for each further node")
