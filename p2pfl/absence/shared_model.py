@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pfl.absence.contributors import Contributors, is_quorum
+from p2pfl.absence.likeness import Likeness
 from p2pfl.absence.teachers import Teachers
 from p2pfl.core.generations import generation_of, is_behind
 from p2pfl.core.results.provenance import (
@@ -102,6 +103,10 @@ class SharedModel:
         before = saved.provenance.node_state
         self.teachers.restore(before.teacher, before.kept_classes)
         node.roll_call.on_news = self._on_roll_call
+        self._likeness: Likeness | None = None
+        if node.learner.is_loop and state.robust is None and not node.config.is_private:
+            self._likeness = Likeness(node)
+            node.rpc.riders.append(self._likeness)
 
     def end(self) -> None:
         """Leave the model to the keeper to write, since the node turns to a run by epochs."""
@@ -122,6 +127,8 @@ class SharedModel:
         self._updated_at = now = self._clock()
         if self._keeper.has_untrained_data or self._unmixed_since is not None:
             self._date_new_data()
+        if self._likeness is not None:
+            self._likeness.before_update()
         await self._give_up_if_outdated()
         if is_due := self._learner.is_loop or now >= self._scan_due:
             self._scan_due = now + min(_SCAN_GAP_S * len(self._record.known), TICK_S)
@@ -239,7 +246,10 @@ class SharedModel:
         state = self._state
         before, lineage = self.model, state.lineage
         provenance = replace(
-            self._keeper.latest().of_model(MEAN), contributors=self.contributors.last, steps_apart=0
+            self._keeper.latest().of_model(MEAN),
+            contributors=self.contributors.last,
+            steps_apart=0,
+            has_like_data=bool(self._likeness and self._likeness.are_alike(self.contributors.last)),
         )
         if self._store.is_enabled:
             weights = await frozen_copy(state.swarm_model(), self._node.scratch)

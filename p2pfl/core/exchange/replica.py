@@ -18,6 +18,7 @@ from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core.codecs import (
@@ -113,6 +114,7 @@ class Replica:
         before_replacement: each is told the age of the weights that are about to replace these,
             and the cause.
         is_stranger: returns whether the peer's model of this age is of another training.
+        updates_at: some places in x, and an array to which the own updates there are added.
         mean: estimates the mean of the swarm's models.
         rule: what happens to a training update.
         catching_up: whether the node is behind, or fetching a model.
@@ -144,6 +146,7 @@ class Replica:
         self.cues: Cues | None = None
         self.before_replacement: list[Callable[[int, Cause], None]] = []
         self.is_stranger: Callable[[int], bool] = lambda _: False
+        self.updates_at: tuple[NDArray[np.intp], Vector] | None = None
         self.lineage = 0
         self.mean = SwarmMean()
         self.rule = rule
@@ -272,10 +275,14 @@ class Replica:
             return
         self._version += 1
         rates = learning_rate * steps
+        before = None if self.updates_at is None else self.x[self.updates_at[0]]
         update_norm = yield from self.rule.add(self.x, delta, rates, share, self.mixes)
         self._version += 1
         if lineage != self.lineage:
             return
+        if before is not None and self.updates_at is not None:
+            places, total = self.updates_at
+            total += self.x[places] - before
         self.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
         self.staleness.has_learnt |= update_norm > 0

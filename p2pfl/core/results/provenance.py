@@ -3,8 +3,8 @@
 A model that trains on after other members have stopped forgets what only they knew. So the result
 is the *sealed* model, which every site has signed. Without a current one, as beside training loops,
 it is the node's estimate of the swarm's *mean*. While members are missing, it is the mean that all
-last *shared*, unless a later one has plainly outgrown that or has learnt from new data. The node's
-own model is the *latest*.
+last *shared*, unless a later one has plainly outgrown that, has learnt from new data, or cannot
+have forgotten anything since all have like data. The node's own model is the *latest*.
 """
 
 from __future__ import annotations
@@ -129,6 +129,7 @@ class Provenance:
         score_history: what a script has pooled in that run; see `updates/reporting`.
         new_data_age: the age at which a member last got new training data; 0 if none has.
         origin: in a checkpoint of gossip, its training; p2pfl 0.15 did not store it.
+        has_like_data: in a shared model, its contributors had; see `absence/likeness.py`.
         node_state: that of the node which took it, at that time.
     """
 
@@ -150,6 +151,7 @@ class Provenance:
     score_history: str = ""
     new_data_age: int = 0
     origin: Origin | None = field(default=None, kw_only=True)
+    has_like_data: bool = field(default=False, kw_only=True)
     node_state: NodeState = field(default=NodeState(), kw_only=True)
 
     @property
@@ -297,6 +299,8 @@ def _while_members_are_missing(
             return Choice(BEST, "it scores better than the last model of all members", best)
     if _is_proven_better(latest, shared) or is_negligible(shared, latest):
         return Choice(latest.present, "it has outgrown the last model of all members", latest)
+    if shared.has_like_data and latest.has_drifted and (gain(shared, latest) or 0.0) <= TOLERANCE:
+        return Choice(latest.present, "the members that have stopped had like data", latest)
     reason = "members have stopped, and later models may forget what they knew"
     return Choice(SHARED, reason, shared)
 
