@@ -15,6 +15,7 @@
     ├── LockstepError          the members of a lockstep have not come, or this one's node failed
     ├── ProgramError           a scenario's program has raised; the text has its traceback
     ├── RunError               the members of a run by epochs have not come, or its node failed
+    │   └── PartialResultError  it has ended, but without the training of all members
     ├── SumError               a question to the sites of a roster ends without a result
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
@@ -118,6 +119,10 @@ class SumError(P2pflError):
 
 class RunError(P2pflError):
     """A loop that trains by `Swarm.epochs` cannot go on."""
+
+
+class PartialResultError(RunError):
+    """A run by epochs has ended partial. The script's model holds that result, and it is stored."""
 
 
 class LockstepError(P2pflError):

@@ -1,11 +1,13 @@
 """A small script with `swarm.epochs`, whose steps each add 1 to a value of its own."""
 
 import asyncio
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
+from p2pfl.errors import PartialResultError
 from p2pfl.learning.no_data import NoData
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.sim.program import Program
@@ -31,7 +33,7 @@ class Script:
         self.end = self.result = None
         weights = np.zeros(len(NAMES), np.float32)
         step = np.eye(len(NAMES), dtype=np.float32)[NAMES.index(self.name)]
-        with join(weights, name=self.name, **self.options) as swarm:
+        with self._ending(), join(weights, name=self.name, **self.options) as swarm:
             terms = {"wait_for": self.wait_for, "at_least": self.at_least}
             for epoch in swarm.epochs(self.count, range(self.batches), **terms):
                 self.epochs.append(int(epoch))
@@ -46,6 +48,14 @@ class Script:
         assert self.progress == sorted(self.progress)
         self.result, self.end = swarm.result().tolist(), swarm.status()["progress"]
         return self
+
+    @contextmanager
+    def _ending(self):
+        self.partial = ""
+        try:
+            yield
+        except PartialResultError as error:
+            self.partial = str(error)
 
 
 def add_host(loops, size=5, layout=None):

@@ -1,9 +1,11 @@
 """A script with arrays that meets the others, and remembers what it has got there."""
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import numpy as np
 
+from p2pfl.errors import PartialResultError
 from tests.loop.epochs import NAMES
 from tests.loop.programs import join
 
@@ -30,7 +32,8 @@ class Meeter:
     def __call__(self):
         self._rank, self.numbers = NAMES.index(self.name), []
         self._weights = np.zeros(len(NAMES), np.float32)
-        with join(self._weights, name=self.name, **self.options) as swarm:
+        swarm = join(self._weights, name=self.name, **self.options)
+        with suppress(PartialResultError), swarm:  # `end` says so
             (self._by_steps if self.by_steps else self._by_epochs)(swarm)
         self.result, self.end = swarm.result().tolist(), swarm.status()["progress"]
         return self

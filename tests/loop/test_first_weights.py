@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
-from p2pfl.errors import RunError
+from p2pfl.errors import PartialResultError, RunError
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import add_host
 from tests.loop.programs import join
@@ -26,7 +26,9 @@ def begin(name, model, folders=None, wait_for=2, **options):
     try:
         with join(model, name=name, **{"wait_minutes": 0.1} | options) as swarm:
             swarm.epochs(1, DataLoader(Subset(data, [0, 1])), wait_for=wait_for)
-            return model[1].bias.tolist()
+            first = model[1].bias.tolist()
+    except PartialResultError:  # it has taken no step
+        return first
     except RunError as error:
         return str(error)
 
@@ -91,7 +93,8 @@ def test_classes_are_compared_although_the_peers_met_before(loops, has_host, cla
             with join(np.zeros(5, np.float32), name=name, wait_minutes=0.2) as swarm:
                 sleep(5.3)  # the script reads its data
                 swarm.epochs(1, DataLoader(data), wait_for=2)
-                return "begun"
+        except PartialResultError:  # it has taken no step
+            return "begun"
         except RunError as error:
             return str(error)
 

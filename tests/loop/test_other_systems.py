@@ -39,9 +39,8 @@ def test_spawned_workers_are_named_before_any_batch(default, options, is_told, c
     monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: default)
 
     def program():
-        with join(np.zeros(3, np.float32)) as swarm:
-            swarm.epochs(1, DataLoader(range(4), **options))
-            return "persistent_workers=True" in caplog.text
+        join(np.zeros(3, np.float32)).epochs(1, DataLoader(range(4), **options))
+        return "persistent_workers=True" in caplog.text
 
     assert list(Loops().together(a=program)) == [is_told]
 
@@ -51,8 +50,7 @@ def test_a_run_by_steps_finds_such_loaders_and_warns_once(caplog, monkeypatch):
 
     def program():
         _loaders = [DataLoader(range(4), num_workers=count) for count in (0, 1, 1)]
-        with join(np.zeros(3, np.float32)) as swarm:
-            swarm.steps(1)
+        join(np.zeros(3, np.float32)).steps(1)
 
     Loops().together(a=program)
     assert caplog.text.count("spawns its workers anew") == 1

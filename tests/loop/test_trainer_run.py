@@ -1,11 +1,13 @@
 """What both trainers' callbacks stand on, with a trainer that takes no seconds to import."""
 
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 
 import pytest
 import torch
 
+from p2pfl.errors import PartialResultError
 from p2pfl.integrations.lightning_averages import follow_common_model
 from p2pfl.integrations.overrides import Overrides
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan
@@ -41,7 +43,7 @@ class Trainer:
         plan = replace(plan, **self.plan)
         options = {"name": "ab"[self.rank], "quiet": True} | self.options
         run = TrainerRun("loop", self.model, optimizer, options, plan=plan, wait_for=2)
-        with run.swarm:
+        with suppress(PartialResultError), run.swarm:
             self.on_begun(run)
             while not run.is_over:
                 self.model[0].grad = -torch.eye(3)[self.rank]

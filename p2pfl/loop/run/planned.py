@@ -12,8 +12,8 @@ from functools import partial
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance
-from p2pfl.core.results.seal import model_digest
-from p2pfl.errors import RunError
+from p2pfl.core.results.seal import Seal, model_digest
+from p2pfl.errors import PartialResultError, RunError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.protocol import Checked, CloseCause
@@ -211,7 +211,7 @@ class Lifecycle:
         wants_end = cause == "call" or (cause != "error" and self.has_ended)
         try:
             if wants_end and self._course.has_begun and self._thread.is_running:
-                self._seal(sync=sync)
+                self._seal(sync=sync, may_raise=cause != "exception")
             elif not self.has_ended:
                 self._leave(sync=sync)
         finally:
@@ -219,8 +219,16 @@ class Lifecycle:
             self.own.statistics.release()
             self._thread.stop()
 
-    def _seal(self, *, sync: bool) -> None:
-        """End the run, wait for its final seal, and tell the user how it has ended."""
+    def _seal(self, *, sync: bool, may_raise: bool) -> None:
+        """End the run, wait for its final seal, and tell the user how it has ended.
+
+        Args:
+            may_raise: False while the script handles an exception, which must not be hidden.
+
+        Raises:
+            RunError: the result has none of this member's training.
+            PartialResultError: it lacks too much of some member's.
+        """
         run = self.run
         self.end(keeps_loaded=True)
         self.place.close(has_failed=False)
@@ -245,10 +253,19 @@ class Lifecycle:
                 f"this member has come too late, so {wording.model_of(final)} has none of its "
                 "training; start all members again, with swarm.epochs(wait_for=...)"
             )
+        doubt = ". ".join(filter(None, (last_words, run.status.remedy())))
+        # a script whose disk has refused the model must get as far as saving it elsewhere
+        if final and final.is_partial and self._has_stored(final) and may_raise:
+            raise PartialResultError(doubt)
         if run.status.is_doubtful:
-            self.news.alert(". ".join(filter(None, (last_words, run.status.remedy()))))
+            self.news.alert(doubt)
         else:
             self.news.say(last_words)
+
+    def _has_stored(self, final: Seal) -> bool:
+        stored = self._thread.keeper.sealed
+        sealed = stored.provenance.sealed if stored else None
+        return sealed is not None and sealed.model_id == final.model_id
 
     def _leave(self, *, sync: bool) -> None:
         """Send what is unsent, and go without asking for an end."""

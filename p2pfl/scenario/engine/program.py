@@ -17,13 +17,14 @@ from typing import Any
 
 from p2pfl.config import DeviceConfig
 from p2pfl.config.configuring import from_mapping
-from p2pfl.errors import ConfigError, ProgramError
+from p2pfl.errors import ConfigError, PartialResultError, ProgramError
 from p2pfl.learning.seeding import Generators
 from p2pfl.learning.task.modules import run_file
 from p2pfl.ports import Evaluation
 from p2pfl.scenario.spec.measures import METRIC
 from p2pfl.scenario.trace import Reported
 from p2pfl.sim.world import rng_for
+from p2pfl.support.spool import tell
 
 NO_REPORT = "the program has not called swarm.report(accuracy=..., loss=...), so it has no scores"
 
@@ -74,6 +75,8 @@ class Call:
         result = None
         try:
             result = function(self.rank, self.world_size, **self.arguments)
+        except PartialResultError as error:  # a scenario stages absences, and reports such an end
+            tell(f"warning: {error}")
         except (Exception, SystemExit) as error:
             if not isinstance(error, SystemExit) or error.code:
                 own = error.__traceback__ and error.__traceback__.tb_next
