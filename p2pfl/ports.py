@@ -26,6 +26,7 @@ from p2pfl.core.events import Event
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.results.experiment import Experiment
 from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
 from p2pfl.core.update.base import Movement
@@ -256,6 +257,7 @@ class Learner(Protocol):
         has_own_noise: its script makes the steps differentially private, with Opacus.
         has_plain_steps: something in this run has bypassed that noise, so it claims no guarantee.
         starts_anew: its script has asked for a new model, with `resume=False`.
+        experiment: the one in which a loop starts; None leaves that to the node's checkpoint.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         awaits_data: it has no training samples yet, and takes no step until a `reload` finds some.
         awaits_batch: its data are a stream that has no batch at present.
@@ -297,6 +299,7 @@ class Learner(Protocol):
     has_own_noise: bool = False
     has_plain_steps: bool = False
     starts_anew: bool = False
+    experiment: Experiment | None = None
     has_data: bool = True
     awaits_data: bool = False
     awaits_batch: bool = False

@@ -29,6 +29,7 @@ from p2pfl.learning.task import is_module
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner, as_list
 from p2pfl.loop.background.runtime import RUNTIME
+from p2pfl.loop.background.sequel import recipe_of
 from p2pfl.loop.background.start import IF_JOINT_RUN, LoopStart
 from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.lockstep.lockstep import lockstep_config, share_of
@@ -76,8 +77,8 @@ def join(
     `Swarm.epochs` gives all members one schedule, one end and one model. A loop without it gossips,
     which is for training without an end, or in robust mode.
 
-    If this device was in the swarm before, model and optimizer continue from its checkpoint, unless
-    the program has loaded other weights of that training, and is in no unfinished run by epochs.
+    An unfinished run continues from the node's checkpoint. After a finished one, a new model in the
+    same process begins anew, as the next fold must, and a new process has to give `resume`.
     The node saves and leaves when the program ends, or on `Swarm.close`. A second call with the
     same swarm and name replaces the first node.
 
@@ -115,7 +116,8 @@ def join(
 
     Raises:
         ConfigError: an option or the model cannot be used.
-        StateError: the state directory is of another model, or another process runs in it.
+        StateError: the state directory is of another model, another process runs in it, or the
+            program has to give `resume`.
         NetworkError: the port is taken.
         LockstepError: the other members have not come.
     """
@@ -214,6 +216,9 @@ def join(
         learner.describe = lambda: Blueprint(given, names, processor).entries()
         return learner
 
+    identity = state_path(config).absolute(), join
+    earlier_joins = RUNTIME.get().earlier
+
     def connect(given: Any) -> Prepared:
         ready = prepare(config, key, join=join, make_learner=partial(make_learner, given))
         if noisy:
@@ -228,17 +233,24 @@ def join(
                 budget.steps_left,
                 budget.config.steps,
             )
-        is_own_start = resume is False or (share is not None and not resume)
+        is_next = resume is None and identity in earlier_joins and earlier_joins[identity].has_ended
+        is_own_start = resume is False or is_next or (share is not None and not resume)
         return replace(ready, replaces_model=is_own_start)
 
-    if model is None and resume is None:
-        resume = True  # the first call of `mix` brings weights that have trained a little
+    start = partial(
+        LoopStart,
+        resume=resume,
+        age=age,
+        next_run=config.stop.next_run,
+        recipe=recipe_of(model, as_list(optimizer)),
+        has_stepped=model is None,
+    )
     return Swarm(
         connect,
         model,
-        (state_path(config).absolute(), join),
+        identity,
         quiet=quiet,
-        start=partial(LoopStart, resume=resume, age=age, next_run=bool(config.stop.next_run)),
+        start=start,
         result=result,
         classes=len(schema.classes) or _label_count(model),
         share=share,

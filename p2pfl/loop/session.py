@@ -20,6 +20,7 @@ from p2pfl.build import (
 from p2pfl.errors import (
     ConfigError,
     OutOfMemoryError,
+    PartialResultError,
     RunError,
     SaveError,
     TaskError,
@@ -27,6 +28,7 @@ from p2pfl.errors import (
 )
 from p2pfl.loop.background.learner import LoopLearner, as_list
 from p2pfl.loop.background.runtime import RUNTIME, Runtime
+from p2pfl.loop.background.sequel import ENDED, Earlier
 from p2pfl.loop.background.start import LoopStart
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
@@ -34,6 +36,7 @@ from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.lockstep.lockstep import LockstepLoop, Share
 from p2pfl.loop.protocol import CloseCause, Loop
 from p2pfl.loop.script_model import script_model
+from p2pfl.ports import pack_json
 from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
@@ -59,7 +62,7 @@ class Session:
         identity: Hashable,
         *,
         quiet: bool,
-        start: Callable[[LoopLearner], LoopStart],
+        start: Callable[[LoopLearner, Earlier | None], LoopStart],
         result: str | None,
         share: Share | None,
     ) -> None:
@@ -73,7 +76,7 @@ class Session:
         self.loop: Loop
         self.counter: Counter | None = None
         self.together: Together | None = None
-        self.is_closed = False
+        self.is_closed = self.has_stepped = False
         self.harmless_errors = standing_errors()
         if model is not None:
             self.start(model)
@@ -92,7 +95,8 @@ class Session:
         ready = self._connect(model)
         self.learner = cast(LoopLearner, ready.learner)
         self.weights = self.learner.weights
-        self._origin = start = self._make_start(self.learner)
+        earlier = self.runtime.earlier.get(self._identity)
+        self._origin = start = self._make_start(self.learner, earlier)
         choose = start.choose if self.share is None else start.choose_for_lockstep
         ready = replace(ready, choose_start=choose)
         thread = NodeThread(self.runtime, ready, self.learner, start.check, quiet=self.quiet)
@@ -169,12 +173,19 @@ class Session:
     def checked(self, *, is_step: bool = False) -> Iterator[Loop]:
         """A block for writing the model; it raises if the script has made that unfit to share."""
         loop, contract = self.started_loop(), self.learner.contract
+        self.check_start()
         if contract is None or not self.is_running:
             yield loop
             return
         self._leave_if_refused(partial(contract.before_call, is_step=is_step))
         yield loop
         self._leave_if_refused(contract.after_call)
+
+    def check_start(self) -> None:
+        """Leave, and raise a `RunError`, if a peer's training contests the loaded weights."""
+        if self.is_running and (refusal := self.started().node.experiments.refusal):
+            self.close("error", sync=False)
+            raise RunError(refusal)
 
     def _leave_if_refused(self, check: Callable[[], None]) -> None:
         """The node saves what it has, and the program keeps its model as it is."""
@@ -202,16 +213,37 @@ class Session:
         if was_closed or self.thread is None or self.thread.pid != os.getpid():
             return  # a forked DataLoader worker has no node
         del self.runtime.joined[self._identity]
-        self.harmless_errors = ()
         if self.counter is not None:
             cause = self.counter.cause_to_close(cause)
+        has_ended, is_partial = self._comes_to_its_end(cause), False
+        self.harmless_errors = ()
+        if has_ended and isinstance(self.loop, GossipLoop):
+            self.learner.notes = {**self.learner.notes, ENDED: pack_json(has_ended)}
         # a program that joins again may well have rebuilt its model for that
-        with suppress(TaskError) if cause == "replaced" else nullcontext():
-            self._close_loop(cause, sync=sync)
-        if cause in ("call", "exit"):
-            if self.together is not None:
+        try:
+            with suppress(TaskError) if cause == "replaced" else nullcontext():
+                self._close_loop(cause, sync=sync)
+        except RunError as error:
+            has_ended, is_partial = False, isinstance(error, PartialResultError)
+            raise
+        finally:
+            experiment = self.thread.node.experiments.own
+            earlier = Earlier(has_ended, self._origin.recipe, experiment, is_partial)
+            self.runtime.earlier[self._identity] = earlier
+            if cause in ("call", "exit") and self.together is not None:
                 self.together.scoreboard.tell_of_doubts()
+        if cause in ("call", "exit"):
             self.thread.check_memory()
+
+    def _comes_to_its_end(self, cause: CloseCause) -> bool:
+        """Whether the program is done with this loop, and has not broken it off."""
+        if self._origin.is_unfinished and self.counter is None and not self.has_stepped:
+            return False  # it has only looked at the model
+        if cause in ("call", "error"):
+            return cause == "call"
+        if self.counter is not None:
+            return self.counter.lifecycle.has_ended
+        return cause != "exception" and not new_error(self.harmless_errors, is_at_exit=True)
 
     def _close_loop(self, cause: CloseCause, *, sync: bool) -> None:
         contract = self.learner.contract

@@ -19,6 +19,7 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, memory_errors
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.sequel import Earlier
 from p2pfl.loop.background.start import LoopStart
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
 from p2pfl.loop.lockstep.lockstep import Share
@@ -45,7 +46,7 @@ class Swarm:
         identity: Hashable,
         *,
         quiet: bool,
-        start: Callable[[LoopLearner], LoopStart] = LoopStart,
+        start: Callable[[LoopLearner, Earlier | None], LoopStart] = LoopStart,
         result: str | None = None,
         classes: int = 0,
         share: Share | None = None,
@@ -54,7 +55,6 @@ class Swarm:
             connect, model, identity, quiet=quiet, start=start, result=result, share=share
         )
         self._chance = 1 / classes if classes else None
-        self._has_stepped = False
 
     @property
     def is_running(self) -> bool:
@@ -89,7 +89,7 @@ class Swarm:
             ConfigError: the loop trains without either.
         """
         progress = None if self._session.thread is None else self._session.loop.progress
-        if progress is None and self._has_stepped:
+        if progress is None and self._session.has_stepped:
             raise ConfigError("swarm.progress needs a loop over swarm.epochs or swarm.steps")
         return progress or 0.0
 
@@ -266,6 +266,7 @@ class Swarm:
         arrays = session.model.as_arrays()
         session.harmless_errors = standing_errors()
         self._refuse_in_meeting("mix")
+        session.check_start()
         if session.started_loop().mix(weights, int(steps), loss):
             self._after_steps()
         return arrays.held()
@@ -449,6 +450,9 @@ class Swarm:
 
         With `epochs` or in a lockstep it first waits for the sealed model. It does not after
         Ctrl-C, or if an exception has ended the loop before its last step.
+
+        Raises:
+            PartialResultError: a run by epochs has ended partial; the model holds that result.
         """
         error = new_error(self._session.harmless_errors)
         self._session.close(
@@ -479,6 +483,6 @@ class Swarm:
 
     def _after_steps(self) -> None:
         session = self._session
-        self._has_stepped = True
+        session.has_stepped = True
         if self.is_running and session.started().is_finished and session.loop.on_stop_condition():
             self.close()

@@ -20,7 +20,8 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document
-from p2pfl.core.results.provenance import UNKNOWN
+from p2pfl.core.results.experiment import Experiment
+from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
@@ -42,6 +43,7 @@ from p2pfl.node.members.decisions import Decisions
 from p2pfl.node.members.roll_call import RollCall
 from p2pfl.node.mode import Mode, ModeInputs, Script
 from p2pfl.node.peers.documents import DocumentGossip
+from p2pfl.node.peers.experiments import Experiments, first_experiment
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
@@ -105,6 +107,7 @@ class Node:
         masses: says how much each member's data count.
         speeds: says how much they really do, and holds a fast node back if it is to wait.
         incompatible: remembers the nodes that cannot mix with this one, and why.
+        experiments: keeps the model apart from those of other folds, and from less trained ones.
         status: gossips what the members' pages show; None if that is switched off.
         rpc: sends requests, and reads the rumours and statuses that every packet carries.
         one_way: keeps in touch with members that cannot be called, as behind a NAT.
@@ -246,7 +249,8 @@ class Node:
         self._tasks = PeerTasks(self.recorder)
         self._spawn = self._tasks.spawn
         self._proofs = ProofQueue(evidence, executor, self._spawn)
-        self._build_peers(saved, signer, revocations, first_seq, home)
+        experiment = first_experiment(learner, saved, node_id, incarnation, is_resumed=is_resumed)
+        self._build_peers(saved, experiment, signer, revocations, first_seq, home)
         self._build_exchanges()
         self._build_member_record(saved, models)
         self._build_checkpointer(pace, store)
@@ -264,6 +268,8 @@ class Node:
         self._mode_inputs = inputs.without_arrays()
         self.mode = self._make_mode(self, inputs)
         self.trainer = self.mode.trainer
+        if learner.plan is not None:
+            self.experiments.on_run(config.stop.members or 1)
         self.rpc.announced |= self.mode.capabilities
         self._build_what_calls_the_mode()
         self._lifetime = Lifetime(
@@ -331,6 +337,7 @@ class Node:
     def _build_peers(
         self,
         saved: Checkpoint,
+        experiment: Experiment,
         signer: Signer | None,
         revocations: RevocationList | None,
         first_seq: int,
@@ -374,6 +381,15 @@ class Node:
             recorder=self.recorder,
             clock=self.clock,
         )
+        self.experiments = Experiments(
+            own=experiment,
+            learner=self.learner,
+            state=self.state,
+            table=self.peers,
+            recorder=self.recorder,
+            clock=self.clock,
+            limit=limit,
+        )
         self.status: SharedStatus | None = None
         if self.config.status.enabled:
             self.status = SharedStatus(
@@ -397,6 +413,7 @@ class Node:
             members=self.members,
             trust=self.trust,
             incompatible=self.incompatible,
+            experiments=self.experiments,
             status=self.status,
             learner=self.learner,
             throttle=self.throttle,
@@ -502,9 +519,13 @@ class Node:
             executor=self._executor,
             cycles=lambda: self.progress.cycles,
             peers=lambda: self.peering.remembered_peers(),
-            provenance=lambda: self.mode.provenance(),
+            provenance=self._provenance,
             complete=lambda saved: self.mode.complete(saved),
         )
+
+    async def _provenance(self) -> Provenance:
+        of_model = await self.mode.provenance()
+        return of_model.with_node_state(experiment=self.experiments.own)
 
     def _teacher_for(self, request: bytes) -> Checkpoint | None:
         return self.mode.absences.teacher_for(request) if self.mode.absences else None
@@ -575,6 +596,7 @@ class Node:
         """Change from gossip to a run by epochs, since a loop states its plan after joining."""
         inputs = replace(self._mode_inputs, script=Script(stop, lock, post))
         self.mode = self._make_mode(self, inputs)
+        self.experiments.on_run(stop.members or 1)
         self._lifetime.mode_changed.set()
         self.rpc.announced |= self.mode.capabilities
         self.responder.handlers |= self.mode.handlers

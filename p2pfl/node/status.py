@@ -180,6 +180,7 @@ def describe(node: Components) -> dict[str, Any]:
         *node.incompatible.warnings(),
         *(node.responder.fault_models.warnings if node.responder.fault_models else ()),
         *node.rpc.settings.warnings(node.peers.present()),
+        *node.rpc.experiments.warnings(node.peers.present()),
         *(shared.warnings if shared else ()),
         *node.progress.warnings,
         *node.recorder.warnings.values(),

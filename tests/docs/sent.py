@@ -134,7 +134,7 @@ CLAIMS = [
     ),
     claim("rows of each class", "rows of each class", "extension: classes away teacher"),
     claim("has decayed", "has decayed", "extension: idle level"),
-    claim("size of its updates", "size of its updates", "status: update_norm"),
+    claim("size of its updates", "size of its updates", "extension: alike status: update_norm"),
     claim(
         "description of the model",
         "description of the model",
@@ -216,6 +216,6 @@ PROTOCOL = names("""
     Term: seat update
     Update: digest nbytes sets_pace
     document: ends findings run
-    extension: degree directory mean origin reach run trainers values wait
+    extension: degree directory experiment mean origin reach run trainers values wait
     status: age clock_ms has_lost_start moment
     """)

@@ -2,13 +2,14 @@
 
 import asyncio
 import re
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
 import pytest
 
 from p2pfl.core.results.seal import STEPS
-from p2pfl.errors import ConfigError, RunError, StateError
+from p2pfl.errors import ConfigError, PartialResultError, RunError, StateError
 from p2pfl.loop.run.steps import Marks
 from tests.loop.programs import Loops, join
 
@@ -17,7 +18,7 @@ slow = pytest.mark.slow
 
 def by_epochs(name, seen, wait_for=2, meets=False, **terms):
     weights = np.ones(2, np.float32)
-    with join(weights, name=name, wait_minutes=0.5) as swarm:
+    with suppress(PartialResultError), join(weights, name=name, wait_minutes=0.5) as swarm:
         for epoch in swarm.epochs(4, range(10), wait_for=wait_for, **terms):
             for _ in epoch:
                 seen.append((int(epoch), swarm.status()["progress"]["share"]))
@@ -148,7 +149,8 @@ def test_no_batch_is_taken_if_the_limit_is_unusable(terms, disk, error, message)
 
 def with_faults(name, nans=(), fails_at=None, wait_for=2, **options):
     weights = np.ones(2, np.float32)
-    with join(weights, name=name, wait_minutes=0.1, **options) as swarm:
+    swarm = join(weights, name=name, wait_minutes=0.1, **options)
+    with suppress(PartialResultError), swarm:
         for step, _ in enumerate(swarm.steps(40, wait_for=wait_for, at_most=1)):
             if step == fails_at:
                 raise KeyError
@@ -167,7 +169,7 @@ def test_a_restart_that_has_lost_most_steps_ends_partial_until_a_next_run():
                 alone(fails_at=fails_at)
             disk.newest = disk.previous = None
             disk.models.clear()
-        return alone(), alone(), alone(next_run=True)
+        return alone(), alone(resume=True), alone(next_run=True)
 
     ((first, again, following),) = loops.together(a=program)
     assert first.shortfall == again.shortfall == "a lost 35 of its 40 steps"

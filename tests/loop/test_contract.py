@@ -156,7 +156,7 @@ def test_an_adapter_that_was_merged_at_the_end_resumes_with_its_base(loops):
     net, swarm, _ = pair(loops)
     net.eval()
     swarm.close()
-    loops.join("a", again := Net(), shared=is_shared, **PLAIN)
+    loops.join("a", again := Net(), shared=is_shared, resume=True, **PLAIN)
     assert again.adapter.change.any()
     torch.testing.assert_close(again.adapter.base, torch.eye(4))
 

@@ -117,7 +117,7 @@ def test_a_time_limit_ends_the_run_for_all(loops):
     assert have_one_result(a, b, c)
 
 
-def test_an_exception_is_an_absence_and_the_end_is_partial(loops, capsys):
+def test_an_exception_is_an_absence_and_the_end_is_partial(loops):
     a, b, c = trio()
     c.after_epoch = lambda swarm, epoch: 1 / 0
 
@@ -128,7 +128,7 @@ def test_an_exception_is_an_absence_and_the_end_is_partial(loops, capsys):
     assert play(loops, a, b, meanwhile=failing) < 6
     assert have_one_result(a, b, is_partial=True)
     assert len(a.seen) == pytest.approx(140, abs=10)
-    assert "the result is partial, as c did not sign it" in capsys.readouterr().err
+    assert "the result is partial, as c did not sign it" in a.partial
 
 
 @pytest.mark.parametrize("loses_state", [False, True])
@@ -169,13 +169,14 @@ def again(loops, *rounds):
     return play(loops, meanwhile=in_turn)
 
 
-def test_scripts_that_run_again_begin_the_next_run(loops, caplog):
+def test_scripts_that_resume_a_finished_run_begin_the_next_one(loops):
     first, second = [Script(name, wait_for=2) for name in "ab"], trio()
+    for one in second:
+        one.options = {"resume": True}
     again(loops, first, second)
     assert have_one_result(*second)
     assert [one.end["run"] for one in second] == [2, 2, 2]
     assert second[0].epochs == [0, 1, 2, 3, 4]
-    assert "run 2 begins, and trains on from the model so far" in caplog.text
 
 
 def test_a_partial_end_is_completed_when_all_start_again(loops):

@@ -2,6 +2,7 @@
 
 import copy
 import warnings
+from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -60,7 +61,7 @@ def test_a_checkpoint_that_the_program_loads_wins_and_the_nodes_is_kept(join, tm
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["pretrained", "new head", "warmed up"])
-def test_a_program_that_merely_runs_again_continues(join, how):
+def test_a_program_that_runs_again_after_a_failure_continues(join, how):
     def program(seed):
         loop = Loop(0)
         loop.train(20)
@@ -73,7 +74,9 @@ def test_a_program_that_merely_runs_again_continues(join, how):
         return loop
 
     first, second = program(1), program(2)
-    first.train(60, join("a", first.model, first.optimizer))
+    with suppress(KeyError), join("a", first.model, first.optimizer) as swarm:
+        first.train(60, swarm)
+        raise KeyError
     join("a", second.model, second.optimizer)
     same(second.model, first.model)
 
@@ -82,7 +85,7 @@ def test_a_program_that_merely_runs_again_continues(join, how):
 @virtually
 def test_loaded_weights_that_a_peer_replaces_are_kept_and_named(loops, caplog, is_trained):
     early, late = Loop(0), Loop(1)
-    early.train(30, peer := loops.join("a", early.model))
+    early.train(30, peer := loops.join("a", early.model, age=1))  # so only the ages count
     peer.sync()
     late.train(30 * is_trained)
     loaded = vector(late.model)
@@ -132,7 +135,7 @@ def test_every_optimizer_is_saved_and_rolled_back(join):
     assert all(parameter.isfinite().all() for parameter in model.parameters())
     assert swarm.status()["own_steps"] == 2
     again, restored = two_optimizers()
-    join("a", again, restored)
+    join("a", again, restored, resume=True)
     for ours, theirs in zip(optimizers, restored, strict=True):
         torch.testing.assert_close(theirs.state_dict()["state"], ours.state_dict()["state"])
 

@@ -39,6 +39,7 @@ def test_the_history_survives_a_crash_and_names_who_was_lacking(loops):
 
 def test_each_run_has_its_own_history_which_stays_with_its_sealed_model(loops):
     first, second = Meeter("a", 1, count=4), Meeter("a", 1, count=1)
+    second.options = {"resume": True}
 
     async def both():
         await loops.run("a", first)

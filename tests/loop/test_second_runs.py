@@ -53,18 +53,18 @@ def fails_after_two(epoch, model):
         raise MemoryError
 
 
-def test_the_report_says_what_each_run_began_from_also_after_a_crash(script, tmp_path, caplog):
+def test_the_report_says_what_each_run_began_from_also_after_a_crash(script, tmp_path):
     def restarted(**options):
         with suppress(MemoryError):
             script(after_epoch=fails_after_two, **options)
-        script()
-        return began(tmp_path), caplog.text.count("join(resume=False) starts")
+        script(resume=True)
+        return began(tmp_path)
 
-    assert restarted() == ((True, []), 0)
-    assert restarted() == ((False, ["any"]), 1)
+    assert restarted() == (True, [])
+    assert restarted(resume=True) == (False, ["any"])
     said = output("report", tmp_path, "--out", tmp_path / "second.html")
     assert "Run 2 began from a model that this swarm had trained before" in said
-    assert restarted(resume=False) == ((True, []), 1)
+    assert restarted(resume=False) == (True, [])
     output("report", tmp_path, "--out", tmp_path / "third.html")
     assert "goes on from the model" not in (tmp_path / "third.html").read_text("utf-8")
 
@@ -81,21 +81,21 @@ def test_the_best_model_is_that_of_the_present_experiment(script, tmp_path):
     for seed, accuracy in (0, 0.8), (1, 0.7), (1, 0.6):
         script(seed=seed, accuracy=accuracy, resume=False)
         assert best()["score"]["accuracy"] == accuracy
-    script(seed=1, accuracy=0.5)
+    script(seed=1, accuracy=0.5, resume=True)
     assert best()["score"]["accuracy"] == 0.6
     assert first["id"] in [model["id"] for model in listed()]
 
 
-def test_a_model_of_another_width_needs_resume_false_and_the_earlier_one_is_kept(script, tmp_path):
+def test_a_model_of_another_width_begins_anew_and_the_earlier_one_is_kept(script, tmp_path):
     script()
     earlier = json_output("report", tmp_path)["model_id"]
     with pytest.raises(StateError, match=r"start anew with join\(resume=False\); to keep"):
-        script(width=6)
-    assert script(width=6, resume=False).steps == EPOCHS * BATCHES
+        script(width=6, resume=True)
+    assert script(width=6).steps == EPOCHS * BATCHES
     assert json_output("export", tmp_path, tmp_path / "wide.npz")["parameters"] == 43
     assert json_output("report", tmp_path / "earlier-1")["model_id"] == earlier
     with pytest.raises(StateError, match="do not fit"):
-        script()
+        script(resume=True)
 
 
 def test_an_older_checkpoint_of_the_script_loses_no_epoch_of_an_unfinished_run(script, caplog):

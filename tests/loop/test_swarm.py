@@ -96,11 +96,11 @@ def test_a_loop_that_is_alone_trains_exactly_as_without_a_node(join):
     assert swarm.status()["own_steps"] == 60
 
 
-def test_a_notebook_cell_that_runs_again_continues_with_head_statistics_and_moments(join):
+def test_a_notebook_cell_that_resumes_continues_with_head_statistics_and_moments(join):
     old, new = Loop(0, norm=nn.BatchNorm1d), Loop(1, norm=nn.BatchNorm1d)
     private_head = {"shared": lambda name: not name.startswith("3.")}
     old.train(30, first := join("a", old.model, old.optimizer, **private_head))
-    second = join("a", new.model, new.optimizer, **private_head)
+    second = join("a", new.model, new.optimizer, resume=True, **private_head)
     assert (first.is_running, first.status()["node"]) == (False, second.status()["node"])
     torch.testing.assert_close(new.model.state_dict(), old.model.state_dict())
     torch.testing.assert_close(*(loop.optimizer.state_dict()["state"] for loop in (old, new)))
@@ -117,7 +117,7 @@ def test_a_notebook_cell_that_runs_again_continues_with_head_statistics_and_mome
 def test_a_checkpoint_of_another_model_is_refused_with_the_difference(join, size, classes, message):
     join("a", classes="ab").mix(np.ones(2))
     with pytest.raises(StateError, match=f"{message}.*undo that change"):
-        join("a", np.ones(size), classes=classes)
+        join("a", np.ones(size), classes=classes, resume=True)
 
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -180,7 +180,7 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(loops):
         pass
     assert (trees[1]["count"], trees[1]["layers"][0].dtype) == (7, np.float64)
     assert not start["layers"][0].any()
-    assert loops.join("a", **plain).mix(start)["layers"][0] == pytest.approx(
+    assert loops.join("a", resume=True, **plain).mix(start)["layers"][0] == pytest.approx(
         [added / 2] * 3, abs=0.1
     )
 

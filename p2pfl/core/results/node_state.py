@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Annotated
 
+from p2pfl.core.results.experiment import Experiment
 from p2pfl.core.results.score import Score
 from p2pfl.core.results.seal import Name
 from p2pfl.core.wire.fields import flag
@@ -96,6 +97,7 @@ class NodeState:
         baseline: never sent.
         old_peers: the ids of the members that were last heard with a release before 0.4.
         is_just_restored: a restore has written this checkpoint, while the node was stopped.
+        experiment: that of the checkpoint's model; p2pfl 0.17 did not store it.
     """
 
     data_mark: str = ""
@@ -109,3 +111,4 @@ class NodeState:
     old_peers: tuple[str, ...] = ()
     denials: tuple[Denial, ...] = ()
     is_just_restored: bool = False
+    experiment: Experiment | None = None

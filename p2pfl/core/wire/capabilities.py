@@ -61,6 +61,8 @@ class Capability(IntFlag):
     """Reads the extension `retired`; announced in gossip, but not in a study or robust mode."""
     ORIGINS = 1 << 25
     """Reads the extension `origin`; announced in gossip, but not in a study or robust mode."""
+    EXPERIMENTS = 1 << 29
+    """Reads the extension `experiment`; announced by nodes, but not by commands."""
     DENIALS = 1 << 26
     """Reads the extension `denied`; announced where `RETIREMENTS` is."""
     MEAN = 1 << 12
@@ -83,6 +85,7 @@ _OF_SOME = (
     | Capability.RETIREMENTS
     | Capability.ORIGINS
     | Capability.DENIALS
+    | Capability.EXPERIMENTS
     | Capability.ROBUST
     | Capability.SEALS
     | EARLIER_EPOCHS

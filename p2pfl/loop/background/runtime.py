@@ -17,6 +17,7 @@ from p2pfl.build import Prepared, banner, run_node
 from p2pfl.build.assembly import TransportWrapper
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import P2pflError, SaveError, StateError, lack_of_memory
+from p2pfl.loop.background.sequel import Earlier
 from p2pfl.loop.background.timing import Timing
 from p2pfl.machine.worker import background
 from p2pfl.node import Node
@@ -189,6 +190,7 @@ class Runtime:
         on_steps: is told of the loop's steps, which in a simulation take their time there.
         joined: the program's open sessions by state directory, so that a notebook cell can run
             again.
+        earlier: by the same keys, what is left of the last session that it has closed.
         configure: returns the configuration, key and invitation to use in place of the program's.
         on_report: is told of each `Swarm.report`, also after the node has stopped.
         tell: prints a line for the node, from the node's thread.
@@ -200,6 +202,7 @@ class Runtime:
     at_exit: Callable[[Callable[[], None]], object] = _at_exit
     on_steps: Callable[[int], None] = lambda steps: None
     joined: dict[Hashable, Any] = field(default_factory=dict)
+    earlier: dict[Hashable, Earlier] = field(default_factory=dict)
     configure: Configure = lambda config, key, invitation: (config, key, invitation)
     on_report: Callable[[Evaluation], None] = lambda report: None
     tell: Callable[[str], object] = spool.tell

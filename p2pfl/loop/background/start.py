@@ -1,6 +1,6 @@
 """Which weights a joining loop starts from: those in its model, or the node's checkpoint.
 
-A program that loads weights means to train them, and one that merely runs again means to continue.
+A program that loads weights means to train them; `sequel.py` says what one with a new model means.
 Whichever is put aside is kept (`p2pfl models`), and the user is told unless it was untrained.
 An unfinished run by epochs goes on from the checkpoint, since only that has the steps it counts.
 So does the first start after a restore, since the program's file has what that has discarded.
@@ -19,12 +19,14 @@ import numpy as np
 from p2pfl.core.generations import age_of, generation_of, leading_steps, steps_of
 from p2pfl.core.parameters import Layout, Vector, squared
 from p2pfl.core.parameters.initial import UNRELATED, trained_arrays
+from p2pfl.core.results.experiment import Experiment
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
 from p2pfl.core.update.schedule import are_alike
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, SaveError
 from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.sequel import ENDED, Earlier, begins_anew, unrelated_weights
 from p2pfl.node import Node
 from p2pfl.node.start import in_place_of
 from p2pfl.node.training.kept_models import KeptModels
@@ -38,6 +40,8 @@ log = logging.getLogger(__name__)
 
 OF_EPOCHS = "epochs/"
 """Begins the names of the notes of `Swarm.epochs`, which hold whichever weights are chosen."""
+ACCOUNTANT = "accountant"
+"""The note with the history of Opacus's accountant, which holds in the same way."""
 _SAMPLE = 256
 _WARM_UP = 0.25
 """Weights that have come less than this share of the checkpoint's way are still the first ones."""
@@ -58,16 +62,34 @@ class LoopStart:
     """Chooses the first weights of a loop's node, and warns if the swarm then discards them.
 
     Args:
+        earlier: the last join of this process with the same state directory.
         resume, age, next_run: as for `join`.
+        recipe: see `recipe_of`.
+        has_stepped: the weights come from the first call of `Swarm.mix`, so they are never loaded.
+
+    Attributes:
+        is_unfinished: the start is from a checkpoint whose run has not ended.
     """
 
     def __init__(
-        self, learner: LoopLearner, resume: bool | None = None, age: int = 0, next_run: bool = False
+        self,
+        learner: LoopLearner,
+        earlier: Earlier | None = None,
+        *,
+        resume: bool | None = None,
+        age: int = 0,
+        next_run: bool | None = None,
+        recipe: str = "",
+        has_stepped: bool = False,
     ) -> None:
+        self.recipe = recipe
+        self.is_unfinished = False
         self._learner = learner
+        self._earlier = earlier
         self._resume = resume
         self._age = age
         self._next_run = next_run
+        self._has_stepped = has_stepped
         self._checkpoint_age = 0
         self._run_began_from = ""
         self._watched_norm: float | None = None
@@ -76,11 +98,16 @@ class LoopStart:
         self._harmless_age = 0
 
     def choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
-        """Return what the node starts from, given its checkpoint; None is the model at age 0."""
+        """Return what the node starts from, given its checkpoint; None is the model at age 0.
+
+        Raises:
+            StateError: the program may mean either, and has not said which.
+        """
         self._follow_restore(saved)
         if self._resume is IF_JOINT_RUN:
             self._resume = saved is not None and _is_in_joint_run(saved.provenance, models)
         start = self._choose(saved, models)
+        self.is_unfinished = saved is not None and start is saved and not _has_ended(saved, models)
         if start is not None and (generation := generation_of(start.age)):
             self._learner.notes = {**self._learner.notes, _GENERATION: pack_json(generation)}
         return start
@@ -106,23 +133,37 @@ class LoopStart:
         self._learner.notes = {LOOP_STARTS: pack_json([digests[-_STARTS_KEPT:], first])}
         if saved is not None:
             self._learner.notes |= {
-                name: note for name, note in saved.learner.items() if name.startswith(OF_EPOCHS)
+                name: note
+                for name, note in saved.learner.items()
+                if name.startswith((OF_EPOCHS, ACCOUNTANT))
             }
         is_first = digest in known and _sample(own).tolist() == first
         is_untrained = not trained_arrays(layout, own)
         if saved is not None and _BEGAN in saved.learner:
             self._run_began_from = unpack_json(saved.learner[_BEGAN])
             self._note_origin(self._run_began_from)
+        is_anew = False
         if saved is not None and self._resume is not False:
             self._checkpoint_age = saved.age
             self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
-            if self._resume or is_untrained or digest in known or np.allclose(own, saved.weights):
+            self._learner.experiment = self._continued(saved)
+            if self._resume:
                 return saved
-            if saved.mean is not None and np.allclose(own, saved.mean):  # as `close` left it
-                return replace(saved, weights=saved.mean.copy())
-            if why := self._why_not_loaded(own, first, saved, models):
+            if (held := _as_held(own, saved)) is not None:
+                self._checkpoint_age = 0
+                return held
+            is_new = digest in known or self._has_stepped
+            is_loaded = not is_new and self._has_trained_on(own, first, saved)
+            is_anew = not is_loaded and self._begins_anew(saved, models)
+            if not is_anew and (is_new or is_untrained):
+                return saved
+            if not is_anew and (why := self._why_not_own(own, saved, models, is_loaded=is_loaded)):
                 log.warning("%s", why)
                 return saved
+        if is_anew:
+            self._resume, self._learner.starts_anew = False, True
+        self._learner.experiment = self._own_experiment(own, saved, models, is_anew=is_anew)
+        is_first |= is_anew
         self._checkpoint_age = 0
         if saved is None or is_first or not are_related(layout, own, saved.weights):
             # another experiment, whose weights are now the first ones
@@ -137,8 +178,9 @@ class LoopStart:
         start = self._own_start(own, saved, models, is_repeated=is_first)
         self._is_new_run = self._resume is False and not start.age
         if saved is not None and saved.age:
-            where = _keep(models, saved)
-            log.warning(
+            where = _keep(models, saved, is_only_copy=True)
+            log.log(
+                logging.INFO if self._resume is False and not self._age else logging.WARNING,
                 "training goes on from the weights in your model, not from this node's checkpoint "
                 "(age %d%s)%s",
                 steps_of(saved.age),
@@ -157,15 +199,67 @@ class LoopStart:
             )
         return start if saved is not None or start.age else None
 
-    def _why_not_loaded(
-        self, own: Vector, first: list[float], saved: Checkpoint, models: KeptModels
-    ) -> str:
-        """Return a warning if the model's weights are not to replace the checkpoint."""
+    def _has_trained_on(self, own: Vector, first: list[float], saved: Checkpoint) -> bool:
+        """Whether these weights are from the checkpoint's training, and not from its beginning."""
         ours, theirs = (np.linalg.norm(_sample(x) - first) for x in (own, saved.weights))
-        is_related = are_related(self._learner.layout, own, saved.weights)
-        checkpoint = f"this node's checkpoint, age {steps_of(saved.age)}"
-        # under privacy, nothing is known of how loaded weights were trained
-        if ours <= _WARM_UP * theirs or not is_related or self._learner.budget is not None:
+        return bool(ours > _WARM_UP * theirs) and are_related(
+            self._learner.layout, own, saved.weights
+        )
+
+    def _begins_anew(self, saved: Checkpoint, models: KeptModels) -> bool:
+        if self._next_run is not None:
+            return False
+        if not saved.age:
+            return self._earlier is not None and self._earlier.has_ended
+        has_ended, place = _has_ended(saved, models), _experiment_of(saved).place
+        return begins_anew(self._earlier, self.recipe, has_ended=has_ended, place=place)
+
+    def _continued(self, saved: Checkpoint) -> Experiment:
+        """Return the experiment of a start from the checkpoint.
+
+        A program that asks to go on does so with whichever members do the same.
+        """
+        experiment = _experiment_of(saved)
+        return replace(experiment, left=(), place=0) if self._resume else experiment
+
+    def _own_experiment(
+        self, own: Vector, saved: Checkpoint | None, models: KeptModels, *, is_anew: bool
+    ) -> Experiment:
+        """Return the experiment of a start from the program's weights."""
+        earlier = self._earlier
+        last = earlier.experiment if earlier else _experiment_of(saved)
+        if self._age and not is_anew:
+            return Experiment(last.keys)
+        if saved is not None and saved.age and self._resume is not False:
+            return last  # the program has loaded weights of that training
+        loaded = trained_arrays(self._learner.layout, own)
+        if earlier is not None and (earlier.has_ended or self._resume is False):
+            return replace(last.successor(), place=max(last.place, 1) + 1, loaded=loaded)
+        if saved is not None and _has_ended(saved, models):
+            last = last.successor()
+        # after a crash, the others may well go on with the run that this node was in
+        return Experiment(left=last.left, place=1, loaded=loaded)
+
+    def _why_not_own(
+        self, own: Vector, saved: Checkpoint, models: KeptModels, *, is_loaded: bool
+    ) -> str:
+        """Return a warning if weights that look trained are not to replace the checkpoint.
+
+        Raises:
+            StateError: they are of another training.
+        """
+        layout, steps = self._learner.layout, steps_of(saved.age)
+        checkpoint = f"this node's checkpoint, age {steps}"
+        is_private = self._learner.budget is not None
+        if not is_loaded:
+            # a new head on a backbone looks as trained at each start
+            at_first = _experiment_of(saved).loaded
+            is_more_trained = at_first is not None and trained_arrays(layout, own) > at_first
+            if is_more_trained and not (steps or is_private):
+                return ""
+            if is_more_trained and not are_related(layout, own, saved.weights):
+                raise unrelated_weights(steps)
+        if not is_loaded or is_private:  # nothing is known of how loaded weights were trained
             return (
                 f"the model continues from {checkpoint}; if you have loaded weights to train from, "
                 "give resume=False"
@@ -203,7 +297,7 @@ class LoopStart:
         sealed = models.listing().sealed
         is_kept = sealed is not None and sealed.provenance.age == saved.age
         if saved.age and not is_kept:
-            _keep(models, saved)
+            _keep(models, saved, is_only_copy=True)
         return in_place_of(saved, start)
 
     def on_run(self, number: int, *, is_resumed: bool) -> None:
@@ -306,6 +400,29 @@ class LoopStart:
         node.recorder.notice("replaced", text)
 
 
+def _experiment_of(saved: Checkpoint | None) -> Experiment:
+    return (saved and saved.provenance.node_state.experiment) or Experiment()
+
+
+def _as_held(own: Vector, saved: Checkpoint) -> Checkpoint | None:
+    """Return the checkpoint if the program still has its weights, or the mean that `close` left."""
+    if np.allclose(own, saved.weights):
+        return saved
+    if saved.mean is not None and np.allclose(own, saved.mean):
+        return replace(saved, weights=saved.mean.copy())
+    return None
+
+
+def _has_ended(saved: Checkpoint, models: KeptModels) -> bool:
+    """Whether a checkpoint is from the end of a gossiping loop, or of a complete run."""
+    result, of_model = models.listing().sealed, saved.provenance
+    if ENDED in saved.learner or result is None or result.provenance.run < of_model.run:
+        return ENDED in saved.learner
+    seal = result.provenance.sealed
+    is_complete = seal is not None and seal.is_final and not seal.shortfall
+    return is_complete and (bool(of_model.progress) or result.provenance.age == saved.age)
+
+
 def _is_in_joint_run(saved: Provenance, models: KeptModels) -> bool:
     return bool(saved.joint_run) and _is_in_unfinished_run(saved, models)
 
@@ -332,14 +449,23 @@ def _retire_best(models: KeptModels) -> None:
                 log.warning("the model `best` may still be one from before this start: %s", error)
 
 
-def _keep(models: KeptModels, model: Checkpoint) -> str:
-    """Keep a model and say where; empty if that has failed."""
+def _keep(models: KeptModels, model: Checkpoint, *, is_only_copy: bool = False) -> str:
+    """Keep a model and say where; empty if that has failed.
+
+    Raises:
+        SaveError: the disk refuses the only copy, which the next checkpoint would overwrite.
+    """
     if not model.provenance.at:  # release 0.1 did not store it
         model = replace(model, provenance=Provenance(0.0, model.age))
     name = model_id(model.provenance)
     try:
         models.keep(model, HISTORY)
     except OSError as error:
+        if is_only_copy:
+            raise SaveError(
+                f"this node's checkpoint of age {steps_of(model.age):,} cannot be kept before your "
+                f"weights replace it: {error.strerror or error}; mend that, and start again"
+            ) from None
         log.warning("the model of age %d is not kept: %s", steps_of(model.age), error)
     return f"kept as model {name}" if models.listing().find(name) else ""
 

@@ -78,6 +78,8 @@ class News:
         while not self.ask(partial(wait, condition, POLL_S)):
             if self._run.course.phase is Phase.FAILED:
                 raise RunError(self._run.course.last_words)
+            if refusal := self._thread.node.experiments.refusal:
+                raise RunError(refusal)
             waited_s = self._clock() - began
             if waited_s >= timeout_s:
                 return False

@@ -69,6 +69,7 @@ from p2pfl.errors import (
     VersionError,
     WireError,
 )
+from p2pfl.node.peers.experiments import Experiments
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.peer_settings import PeerSettings
 from p2pfl.node.peers.shared_status import SharedStatus
@@ -179,6 +180,7 @@ class Rpc:
     throttle: Throttle
     rest: Rest
     incompatible: Incompatible
+    experiments: Experiments
     status: SharedStatus | None
     recorder: Recorder
     transport: Transport
@@ -206,6 +208,8 @@ class Rpc:
         self.settings = PeerSettings(
             self.learner, self.peers, self.recorder, self.config.limits.max_peers
         )
+        self.announced |= Capability.EXPERIMENTS.value
+        self.weights_riders.append(self.experiments)
         if not self.learner.has_data:
             self.announced |= Capability.NO_DATA.value
         if self.state.robust is not None:
@@ -215,7 +219,8 @@ class Rpc:
 
     def has_other_settings(self, peer: str) -> bool:
         """Whether a member's weights mean something else, although its layout is ours."""
-        return self.settings.differs(peer) or peer in self.incompatible.outdated
+        is_outdated = peer in self.incompatible.outdated
+        return self.settings.differs(peer) or self.experiments.differs(peer) or is_outdated
 
     def packet(
         self,
@@ -311,7 +316,7 @@ class Rpc:
 
     def mixing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these members without those that are apart."""
-        peers = self.settings.agreeing(peers)
+        peers = self.experiments.agreeing(self.settings.agreeing(peers))
         if (is_of_other_run := self.is_of_other_run) is None:
             return peers
         return tuple([peer for peer in peers if not is_of_other_run(peer)])

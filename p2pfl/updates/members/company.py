@@ -342,6 +342,8 @@ class Company:
             text += f". {list_text(outdated)} cannot take part with an older p2pfl"
         elif obstacle := self._node.rpc.settings.obstacle(self._node.peers.present()):
             text += f". {obstacle}"
+        elif apart := self._node.rpc.experiments.warnings(self._node.peers.present()):
+            text += f". {apart[0]}"
         return text
 
     # --- warnings --------------------------------------------------------------------------------
