@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from p2pfl.errors import TaskError
 from tests.loop.programs import Loops, join
 
 torch = pytest.importorskip("torch")
@@ -68,11 +69,6 @@ class Script:
 
 def without_optimizer(script, in_pieces=False):
     script.make_private(in_pieces).train(has_optimizer=False)
-
-
-def twice_without_optimizer(script):
-    without_optimizer(script)
-    script.train(has_optimizer=False)
 
 
 def made_private_late(script):
@@ -154,12 +150,8 @@ def claims(script):
 @pytest.mark.parametrize(
     ("program", "steps", "claim", "warning"),
     [
-        (without_optimizer, STEPS, "", "the optimizer from make_private"),
-        (partial(without_optimizer, in_pieces=True), STEPS, "", "the optimizer from make_private"),
-        (made_private_late, None, "", "more epsilon than planned"),
         (two_runs, 2 * STEPS, "Opacus", "adds to the epsilon"),
         (two_steps_a_batch, 2 * STEPS, "Opacus", "more steps than this run has batches"),
-        (twice_without_optimizer, 2 * STEPS, "", "repeats the noise"),
         (a_step_without_noise, STEPS, NO_GUARANTEE, "lacks the noise"),
         (running_statistics, STEPS, NO_GUARANTEE, "neither running statistics"),
         (one_piece_a_step, None, NO_GUARANTEE, "only a piece"),
@@ -174,6 +166,17 @@ def test_a_program_runs_to_its_end_and_is_warned_once(program, steps, claim, war
     assert steps is None or len(fast.steps) == len(slow.steps) == steps
     assert warning is None or caplog.text.count(warning) == 2
     assert ("more steps than" in caplog.text) == (program is two_steps_a_batch)
+
+
+@pytest.mark.parametrize(
+    "program", [without_optimizer, partial(without_optimizer, in_pieces=True), made_private_late]
+)
+def test_a_program_that_does_not_join_with_the_optimizer_of_opacus_is_refused(program):
+    def refused(name):
+        with pytest.raises(TaskError, match="call make_private first"):
+            program(Script(name))
+
+    Loops().together(a=partial(refused, "a"), b=partial(refused, "b"))
 
 
 def test_a_mean_without_a_public_score_is_the_members_own():

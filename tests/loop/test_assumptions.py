@@ -15,6 +15,7 @@ from torch.optim.lr_scheduler import MultiStepLR
 from p2pfl.cli.inspect import format_status
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import TaskError
+from p2pfl.sim.threads import sleep
 from tests.loop import habits
 from tests.loop.habits import ITEMS, LABELS, RATE, Run
 from tests.loop.lockstep import loop
@@ -167,10 +168,6 @@ def trains_more(run):
     run.optimizer.add_param_group({"params": [nn.Parameter(torch.ones(7))]})
 
 
-def ties(run):
-    run.model[3].spare = run.model[3].bias
-
-
 def trains_a_copy(run):
     run.model, run.optimizer = copy.deepcopy((run.model, run.optimizer))
 
@@ -179,7 +176,6 @@ def trains_a_copy(run):
     ("habit", "text"),
     [
         (trains_more, "outside the joined model, such as one of shape (7,)"),
-        (ties, "tied after join"),
         (trains_a_copy, "have not moved in 128 steps"),
         (lambda run: setattr(run, "optimizer", Anchored(run.model.parameters())), "its own copy"),
         (lambda run: setattr(run.model, "gain", nn.Parameter(torch.ones(1))), "gain is new"),
@@ -188,13 +184,21 @@ def trains_a_copy(run):
 @virtually
 def test_what_is_not_shared_gets_one_warning(loops, caplog, habit, text):
     run = Run()
-    if habit is ties:
-        run.model[3].spare = nn.Parameter(torch.zeros(6))
     alone(loops, run)
     run.train(10)
     habit(run)
     run.train(140)
     assert [text in message for message in caplog.messages] == [True]
+
+
+@virtually
+def test_parameters_that_are_tied_after_join_are_refused(loops):
+    run = Run()
+    run.model[3].spare = nn.Parameter(torch.zeros(6))
+    alone(loops, run)
+    run.model[3].spare = run.model[3].bias
+    with pytest.raises(TaskError, match="tied after join"):
+        run.train(1)
 
 
 @virtually
@@ -553,12 +557,12 @@ def test_the_rate_and_the_size_of_updates_can_be_withheld(loops, keys, told):
     assert [one is not None for one in (progress.learning_rate, progress.update_norm)] == told
 
 
-def test_both_sites_say_that_the_next_fold_has_got_the_last_folds_model(loops, caplog):
-    def folds(*lengths):
-        for steps in lengths:
-            with (run := Run()).join(resume=False):
-                run.train(steps)
+def test_both_sites_say_that_a_new_start_has_got_a_peers_model(loops, caplog):
+    def start(after_s, steps):
+        sleep(after_s)
+        with (run := Run()).join(peers=0, resume=False):
+            run.train(steps)
 
-    loops.together(a=partial(folds, 60, 200), b=partial(folds, 300))
+    loops.together(a=partial(start, 3, 200), b=partial(start, 0, 400))
     assert caplog.text.count("trained by b). If this is another run, such as the next fold") == 1
     assert caplog.text.count("a has joined with resume=False, but has got the model") == 1

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from p2pfl.errors import PartialResultError
 from p2pfl.storage import privacy_mark
 from tests.cli.commands import output
 from tests.compat.test_opacus_of_0_11 import Script, claims, with_lightning
@@ -47,7 +48,7 @@ def test_opacus_goes_on_with_the_moments_that_fit_its_optimizer(first, second):
     def start(name):
         script, options = Script("a"), {"momentum": 0.9} if name == "SGD" else {}
         script.optimizer = getattr(torch.optim, name)(script.model.parameters(), 0.1, **options)
-        with script.make_private().join():
+        with script.make_private().join(resume=True):
             restored = moments(script)
             for batch in script.loader:
                 script.step(batch)
@@ -60,31 +61,48 @@ def test_opacus_goes_on_with_the_moments_that_fit_its_optimizer(first, second):
 
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("mode", ["epochs", "gossip", "lockstep"])
-def test_steps_that_the_accountant_lacks_are_named(mode, is_restored, join_with, tmp_path, caplog):
+def test_the_accountant_gets_the_steps_that_it_lacks(
+    mode, is_restored, join_with, tmp_path, caplog
+):
     member = Member("a", "hooks", tmp_path)
     join_with(**{"members": 1, "steps": 5} if mode == "lockstep" else {})
 
     def start(history):
-        assert UNDERSTATED not in caplog.text
         with member.join() as swarm:
             member.engine.accountant.history = history if is_restored else []
             for _ in swarm.steps(5) if mode == "epochs" else range(5):
                 member.train(swarm, (X, Y))
         return member.engine.accountant.history
 
-    Loops().together(a=lambda: start(start([])))
-    assert ("about 5 steps before this start" in caplog.text) != is_restored
-    assert (UNDERSTATED in caplog.text) == (mode != "epochs" or not is_restored)
+    (history,) = Loops().together(a=lambda: start(start([])))
+    assert [steps for *_, steps in history] == [10]
+    assert (UNDERSTATED in caplog.text) == (mode != "epochs")
+
+
+def test_the_accountant_gets_earlier_steps_with_the_noise_that_they_had():
+    def start(noise):
+        script = Script("a").make_private()
+        script.optimizer.noise_multiplier = noise
+        accountant = script.optimizer.step_hook.__closure__[1].cell_contents
+        with script.join(resume=True):
+            at_join = list(accountant.history)
+            for batch in script.loader:
+                script.step(batch)
+        return at_join, accountant.history
+
+    ((first, second),) = Loops().together(a=lambda: (start(0.5), start(2.0)))
+    assert second[0] == first[1]
+    assert [noise for noise, *_ in second[1]] == [0.5, 2.0]
 
 
 @pytest.mark.parametrize("kind", ["plain", "hooks"])
-def test_a_fresh_start_gets_its_whole_plan(kind, join_with, tmp_path, caplog):
+def test_a_fresh_start_gets_its_whole_plan(kind, join_with, tmp_path):
     join_with(resume=False)
     first, second = (Member("a", kind, tmp_path, wait_for=1) for _ in range(2))
     Loops().together(a=lambda: (interrupted(first, at_most=1), second(at_most=1)))
     assert (len(first.steps), len(second.steps)) == (8, STEPS)
     assert not second.status["progress"]["is_partial"]
-    assert ("about 8 steps before this start" in caplog.text) == (kind == "hooks")
+    assert kind == "plain" or second.engine.accountant.history[-1][-1] == 8 + STEPS
 
 
 def test_a_fresh_start_without_a_limit_drops_the_old_one_for_good(join_with, tmp_path):
@@ -94,7 +112,7 @@ def test_a_fresh_start_without_a_limit_drops_the_old_one_for_good(join_with, tmp
         interrupted(first, at_most=0.5)
         join_with(resume=False)
         interrupted(second, epochs=1)
-        join_with()
+        join_with(resume=True)
         second()
 
     Loops().together(a=program)
@@ -113,7 +131,8 @@ def test_a_fresh_start_is_told_before_its_first_step_what_the_budget_leaves(
         interrupted(member, epochs=2)
         assert len(member.steps) == 8
         assert "gets at most 4 of its 12 steps" in caplog.text
-        member()
+        with pytest.raises(PartialResultError, match="lost 8 of its 12 steps"):
+            member()
 
     Loops().together(a=program)
     assert len(member.steps) == STEPS

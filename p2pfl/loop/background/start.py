@@ -27,6 +27,7 @@ from p2pfl.core.update.schedule import are_alike
 from p2pfl.errors import ConfigError, SaveError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.sequel import ENDED, Earlier, begins_anew, unrelated_weights
+from p2pfl.loop.watching.accountant import ACCOUNTANT
 from p2pfl.node import Node
 from p2pfl.node.start import in_place_of
 from p2pfl.node.training.kept_models import KeptModels
@@ -40,8 +41,6 @@ log = logging.getLogger(__name__)
 
 OF_EPOCHS = "epochs/"
 """Begins the names of the notes of `Swarm.epochs`, which hold whichever weights are chosen."""
-ACCOUNTANT = "accountant"
-"""The note with the history of Opacus's accountant, which holds in the same way."""
 _SAMPLE = 256
 _WARM_UP = 0.25
 """Weights that have come less than this share of the checkpoint's way are still the first ones."""

@@ -16,7 +16,6 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.start import OF_EPOCHS
 from p2pfl.loop.protocol import CloseCause
 from p2pfl.loop.run.planned import Lifecycle
-from p2pfl.loop.run.private_plans import warn_if_unlimited
 from p2pfl.loop.run.step_notes import StepNotes
 from p2pfl.loop.schedules.schedules import Schedules
 from p2pfl.ports import pack_json, unpack_json
@@ -81,8 +80,6 @@ class Counter:
         """Add the batches behind these optimizer steps to the progress, and step the schedulers."""
         began_at = self._value
         self.count(self.batches.take_trained() if self.batches else 0)
-        if not self.steps:  # a script may have turned to Opacus only now
-            warn_if_unlimited(self._learner, self.lifecycle)
         self.steps += steps
         if not self.lifecycle.has_ended:
             self.on_turn(steps)

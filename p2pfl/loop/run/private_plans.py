@@ -21,10 +21,9 @@ def epochs_of(
         if loader is None:
             raise ConfigError("swarm.epochs needs a loader, unless join was given privacy=")
         if learner.opacus is not None:
-            learner.opacus.reseed_loader(loader)
-        if _has_opacus(learner):
             from p2pfl.loop.watching.opacus import whole_batches  # it needs torch
 
+            learner.opacus.reseed_loader(loader)
             loader = whole_batches(loader)
         return _capped(learner, plan_of_epochs(count, loader, at_least), at_most), loader
     steps = learner.budget.config.steps
@@ -58,7 +57,7 @@ def trainer_plan(learner: LoopLearner, plan: Plan) -> Plan:
 
 
 def _capped(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
-    if learner.budget is None and not _has_opacus(learner):
+    if learner.budget is None and learner.opacus is None:
         return plan if at_most is None else limited(plan, at_most)
     capped = limited(replace(plan, at_least=0), 1 if at_most is None else at_most)
     if capped.most > (plan.most or plan.batches):
@@ -81,31 +80,10 @@ def members_for(config: NodeConfig, wait_for: int | None) -> int | None:
     return wait_for
 
 
-def _has_opacus(learner: LoopLearner) -> bool:
-    """Whether Opacus trains the model, even if `join` was not given its optimizer."""
-    return bool(learner.opacus or (learner.contract and learner.contract.has_opacus()))
-
-
-def warn_if_unlimited(learner: LoopLearner, lifecycle: Lifecycle) -> None:
-    """Warn a script that has turned to Opacus after the run began."""
-    if lifecycle.run.quota is None and _has_opacus(learner):
-        lifecycle.news.alert(
-            "Opacus trains this model, but nothing limits this member's steps, so if it is faster "
-            "than the others, it spends more epsilon than planned; call make_private before "
-            "p2pfl.join"
-        )
-
-
 def follow_opacus(learner: LoopLearner, lifecycle: Lifecycle, own_steps: int) -> None:
-    """Have the quota remember steps without noise, and say what a new accountant does not know."""
+    """Have the quota remember steps without noise, and charge the accountant with its count."""
     quota = lifecycle.run.quota
     if learner.opacus is None:
-        if _has_opacus(learner) and (own_steps or (quota and quota.taken_ever)):
-            lifecycle.news.alert(
-                "this member has trained before, so a new accountant of Opacus reports too low an "
-                "epsilon, and the same seed repeats the noise, which others can then cancel; give "
-                "p2pfl.join the optimizer that make_private has returned"
-            )
         return
     if (own_steps and not lifecycle.run.is_resumed) or lifecycle.run.number > 1:
         lifecycle.news.alert(
@@ -120,7 +98,7 @@ def follow_opacus(learner: LoopLearner, lifecycle: Lifecycle, own_steps: int) ->
         )
     if quota is None:
         return
-    learner.opacus.earlier_steps = max(own_steps, quota.taken_ever)
+    learner.opacus.on_earlier_steps(quota.taken_ever)
     learner.opacus.steps_left = quota.left
     learner.opacus.on_bypass = quota.record_plain_steps
     if learner.has_plain_steps:

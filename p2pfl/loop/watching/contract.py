@@ -130,6 +130,7 @@ class Contract:
         if self._moves is not None:
             self._moves.look()
         if is_step:
+            self._refuse_unwatched_opacus()
             self._find_rate()
             self._steps_since_news += 1
             if self._steps_since_news.bit_count() == 1:  # an optimizer builds its state lazily
@@ -162,6 +163,15 @@ class Contract:
             "a restart, unless p2pfl.join gets the optimizer from make_private"
         )
 
+    def _refuse_unwatched_opacus(self) -> None:
+        is_watched = any(getattr(unwrapped(one), "noise_multiplier", 0) for one in self._given)
+        if not is_watched and self.has_opacus():
+            raise TaskError(
+                "Opacus trains this model, but the node would send its scores without noise, and "
+                "could not limit its steps; call make_private first, and give p2pfl.join the "
+                "optimizer that it returns"
+            )
+
     def _is_ours(self, optimizer: Any) -> bool:
         return optimizer in map(unwrapped, self._given) or bool(self.places(optimizer))
 
@@ -179,8 +189,8 @@ class Contract:
         if any(now is not old for now, old in zip(self._shared, before, strict=True)):
             self._places = self._find_places()
             if len(set(map(id, self._shared))) < len(self._shared):
-                self._warn(
-                    "parameters were tied after join, so what peers teach them counts twice; "
+                raise TaskError(
+                    "parameters were tied after join, so what peers teach them would count twice; "
                     "tie them before"
                 )
 

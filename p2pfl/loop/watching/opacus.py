@@ -1,16 +1,16 @@
 """Follows a script that Opacus makes private, so that the node adds no leak of its own.
 
-Opacus does the accounting, and is never imported here. The node withholds losses and scores, holds
-the script to its plan, and counts only steps with noise: the number of pieces into which a
-`BatchMemoryManager` cuts a batch would tell how many records were drawn.
+Opacus does the accounting, and is never imported here. The node gives its accountant the steps of
+earlier starts, withholds losses and scores, holds the script to its plan, and counts only steps
+with noise: the number of pieces into which a `BatchMemoryManager` cuts a batch would tell how many
+records were drawn.
 
-No script is refused. If it bypasses the noise itself, as a GAN's generator does on purpose, the
-node warns and claims no guarantee.
+If a script bypasses the noise itself, as a GAN's generator does on purpose, the node warns and
+claims no guarantee.
 """
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 import sys
@@ -25,7 +25,7 @@ import torch
 from p2pfl.config import DeviceConfig, PrivacyConfig
 from p2pfl.errors import ConfigError
 from p2pfl.learning.pytorch.optimizer import unwrapped
-from p2pfl.ports import Learner
+from p2pfl.loop.watching.accountant import Accountant, NotingLearner
 
 log = logging.getLogger(__name__)
 
@@ -34,16 +34,6 @@ def private_optimizers(optimizers: Iterable[Any]) -> list[Any]:
     """Return those of Opacus that add noise."""
     found = (one for one in map(unwrapped, optimizers) if hasattr(one, "original_optimizer"))
     return [one for one in found if getattr(one, "noise_multiplier", 0)]
-
-
-def _accounted_steps(optimizer: Any) -> int:
-    """Return the steps that the accountant knows of; only the optimizer's hook refers to it."""
-    hook = optimizer.step_hook
-    try:
-        owner = inspect.getclosurevars(hook).nonlocals["self"]
-        return sum(steps for *_, steps in owner.history) if hasattr(owner, "get_epsilon") else 0
-    except (AttributeError, LookupError, TypeError, ValueError):  # a script's own hook, or none
-        return 0
 
 
 class OpacusConfig(DeviceConfig):
@@ -77,7 +67,7 @@ class OpacusWatch:
     """
 
     def __init__(
-        self, optimizer: Any, module: torch.nn.Module, learner: Learner, config: DeviceConfig
+        self, optimizer: Any, module: torch.nn.Module, learner: NotingLearner, config: DeviceConfig
     ) -> None:
         self.has_stepped = self._has_noise = False
         self.steps_left = math.inf
@@ -86,6 +76,7 @@ class OpacusWatch:
         self._learner = learner
         self._bypasses: set[str] = set()
         self._optimizer = optimizer
+        self._accountant = Accountant(optimizer, learner)
         self._starts = 0
         self._seed: int | None = None
         self._is_first_step = True
@@ -116,6 +107,7 @@ class OpacusWatch:
         """Start watching, in a node with so many starts, and so many steps in its checkpoint."""
         optimizer, self._starts, self.earlier_steps = self._optimizer, starts, steps
         self._add_noise, optimizer.add_noise = optimizer.add_noise, self._noise
+        self._accountant.charge(steps)
         if not self._is_secure:  # no seed shows whether it is secret, so each gets this warning
             log.warning(
                 "Opacus draws its noise from a seed that others can guess, and with it they can "
@@ -125,16 +117,20 @@ class OpacusWatch:
             )
         self._follow_seed()
 
+    def on_earlier_steps(self, steps: int) -> None:
+        """Take a count of the steps before this start, which may exceed that of the checkpoint."""
+        self.earlier_steps = max(self.earlier_steps, steps)
+        self._accountant.charge(self.earlier_steps)
+
     def _check_accountant(self) -> None:
-        """Warn of steps that it lacks; a script may restore it at any time before its first."""
-        known = _accounted_steps(self._optimizer)
+        """Charge it again, since a script may restore an older one at any time before its first."""
+        known = self._accountant.charge(self.earlier_steps)
         if known < self.earlier_steps:
             log.warning(
-                "this member has taken about %d steps before this start, but Opacus's accountant "
-                "knows of %d, so it reports less epsilon than is spent; save and restore "
-                "engine.accountant.state_dict() in your script",
+                "this member has taken about %d steps before this start, but the node cannot add "
+                "them to this accountant, so it reports less epsilon than is spent; save and "
+                "restore its state in your script",
                 self.earlier_steps,
-                known,
             )
         elif self._starts > 1 and self.steps_left == math.inf:  # only a quota survives any crash
             log.warning(
@@ -203,6 +199,7 @@ class OpacusWatch:
     def after_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
         self.has_stepped = True
+        self._accountant.note()
 
 
 def _without_progress_bar(loader: Any) -> Any:
