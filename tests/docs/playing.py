@@ -280,7 +280,7 @@ class Session:
         return text.replace(script, shlex.quote(str(copy)))
 
     def _fill_in(self, text: str) -> str:
-        """Fill in this host's name, the first node's port, and the last request or invitation."""
+        """Fill in this host's name, the first node's port, and the last request, invitation or code."""
         text = text.replace("my-laptop", socket.gethostname()[:64])
         first = [node for node in self._nodes if node.host == 0]
         if STANDARD in text and first and STANDARD_PORT not in first[0].command.text:
@@ -289,6 +289,8 @@ class Session:
         for name in ("p2pfl-request-...", "p2pfl-invite-..."):
             printed = re.search(rf"{name.removesuffix('...')}\S+", self.printed)
             text = text.replace(name, printed[0] if printed else name)
+        if code := re.search(r"--join [0-9A-Z]{4}-\S+", self.printed):
+            text = text.replace("--join CODE", code[0])
         return text
 
     # --- in this process -------------------------------------------------------------------------
@@ -298,7 +300,7 @@ class Session:
         if text.split()[1] in READING:
             self._await_result()
             self._stop(self._host(command))
-        elif text.split()[1] == "invite":
+        elif text.split()[1] in ("invite", "pair", "lock-out"):
             for node in self._nodes:
                 self._await(node)
         words = [str(Path(word).expanduser()) for word in shlex.split(text)]
