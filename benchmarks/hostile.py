@@ -379,7 +379,7 @@ def main() -> None:
         asyncio.run(attack(args.attack, Target(**json.loads(args.target))))
     rows = []
     key = SwarmKey.new() if args.tls else None
-    with nodes(key=key) as group:
+    with nodes(key=key, is_open=key is None) as group:
         anna = group.start("digits-numpy", *_NODE, "--name", "anna", "--shard", "1/2")
         peer = ("--peer", f"127.0.0.1:{anna.port}")
         boris = group.start("digits-numpy", *_NODE, *peer, "--name", "boris", "--shard", "2/2")

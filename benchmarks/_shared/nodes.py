@@ -71,18 +71,19 @@ class Running:
 class Nodes:
     """Starts nodes; `prefix` is prepended to their command (`ip netns exec ...`).
 
-    With `key`, the nodes and our status requests use that swarm key.
+    The nodes and our status requests use `key`, or else a new one, unless the swarm `is_open`.
     """
 
     def __init__(
-        self, folder: Path, prefix: Sequence[str] = (), key: SwarmKey | None = None
+        self, folder: Path, prefix: Sequence[str], key: SwarmKey | None, *, is_open: bool
     ) -> None:
         self.folder = folder
         self.running: list[Running] = []
         self._prefix = tuple(prefix)
         self._observer: ssl.SSLContext | None = None
-        self._keyed: tuple[str, ...] = ()
-        if key is not None:
+        self._keyed: tuple[str, ...] = ("--open",)
+        if not is_open:
+            key = key or SwarmKey.new()
             self._observer = Credentials.observer(key).client_context()
             file = folder / "swarm.key"
             file.touch(0o600)
@@ -112,10 +113,12 @@ class Nodes:
 
 
 @contextmanager
-def nodes(prefix: Sequence[str] = (), key: SwarmKey | None = None) -> Iterator[Nodes]:
+def nodes(
+    prefix: Sequence[str] = (), key: SwarmKey | None = None, *, is_open: bool = False
+) -> Iterator[Nodes]:
     """Yield a group of nodes in a temporary folder; stop them and remove it on exit."""
     with tempfile.TemporaryDirectory(prefix="p2pfl-bench-") as folder:
-        group = Nodes(Path(folder), prefix, key)
+        group = Nodes(Path(folder), prefix, key, is_open=is_open)
         try:
             yield group
         finally:

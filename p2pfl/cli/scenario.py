@@ -304,9 +304,9 @@ def _with_browser(show: Callable[[Progress], None]) -> Callable[[Progress], None
 
     def shown(progress: Progress) -> None:
         show(progress)
-        if progress.page and not opened:
-            opened.add(progress.page)
-            threading.Thread(target=open_in_browser, args=(progress.page,), daemon=True).start()
+        if (page := progress.page_once) and not opened:
+            opened.add(page)
+            threading.Thread(target=open_in_browser, args=(page,), daemon=True).start()
 
     return shown
 

@@ -310,6 +310,7 @@ class Progress:
         nodes: per-node state; empty for large swarms.
         has_begun: False while real nodes start and look for each other.
         page: URL of a real node's dashboard; empty until it replies.
+        page_once: leads there once, and so may show in a browser's command line.
     """
 
     done: float
@@ -323,3 +324,4 @@ class Progress:
     nodes: tuple[NodeProgress, ...] = ()
     has_begun: bool = True
     page: str = ""
+    page_once: str = ""

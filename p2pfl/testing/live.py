@@ -1,7 +1,7 @@
 """Real nodes for an async test, in its own event loop, with sockets and mDNS on loopback.
 
-Each swarm has a random name, free ports and a folder of its own, so tests can run in parallel.
-Partitions are made in the nodes' transports, and so need no root.
+Each swarm has a random name and key, free ports and a folder of its own, so tests can run in
+parallel. Partitions are made in the nodes' transports, and so need no root.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from p2pfl.core.topology import EDGES, edges
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError, P2pflError, PeerTimeout, PeerUnreachable
 from p2pfl.events import Event, Exchanged, Scored
+from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.learning.partition import OWNERS
 from p2pfl.learning.task import BUILT_IN
@@ -44,6 +45,7 @@ T = TypeVar("T")
 _POLL_S = 0.05
 _EVENTS_SHOWN = 12
 _FIXED_OPTIONS = {"name", "state_dir", "bind", "interface", "interfaces", "advertise"}
+_ACCESS_OPTIONS = ("open", "key", "key_file", "cert", "join")
 
 
 class LiveSwarm:
@@ -55,6 +57,7 @@ class LiveSwarm:
 
     Attributes:
         folder: holds each node's state directory, under its name.
+        key: that of the nodes whose options name no other, as text for `start_node` or `--key`.
     """
 
     def __init__(
@@ -66,6 +69,7 @@ class LiveSwarm:
         labels: Mapping[str, int] | None = None,
     ) -> None:
         self.folder = folder
+        self.key = SwarmKey.new().text
         self._labels = NameIndex.of(labels)
         self._paused: dict[str, ExitStack] = {}
         self._tasks = tasks
@@ -264,10 +268,12 @@ class LiveSwarm:
         self._seen.setdefault(name, []).append((time.monotonic() - self._began, event))
 
     def _isolated(self, name: str, options: Mapping[str, Any]) -> dict[str, Any]:
-        """Keep a node from the network, and from the user's own state and privacy budgets."""
+        """Keep a node from the network, and from the user's own state, keys and privacy budgets."""
         if fixed := _FIXED_OPTIONS & options.keys():
             raise ConfigError(f"live_swarm sets {min(fixed)} itself; leave it out")
         own = {**options, "name": name, "state_dir": self.folder / name, "interface": "lo"}
+        if not any(map(own.get, _ACCESS_OPTIONS)):
+            own["key"] = self.key
         if own.get("epsilon") or own.get("privacy") or own.get("roster"):
             budgets = str(self.folder / f"{name}-privacy")
             own["privacy"] = {"directory": budgets, **own.get("privacy", {})}

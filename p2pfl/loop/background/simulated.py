@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from p2pfl.build import Prepared
+from p2pfl.config import DeviceConfig
 from p2pfl.errors import StateError
 from p2pfl.loop.background.runtime import Attend, Runtime
 from p2pfl.loop.background.timing import Timing
@@ -53,7 +54,17 @@ def runtime_of(
         start=partial(SimulatedRunner, world, host, kill),
         at_exit=exits.callback,
         on_steps=take_steps,
+        configure=_without_new_key,
     )
+
+
+def _without_new_key(
+    config: DeviceConfig, key: str | None, invitation: str | None
+) -> tuple[DeviceConfig, str | None, str | None]:
+    """A simulated node has no TLS, and must make no key among the user's own."""
+    if not (key or invitation or config.key_file or config.cert):
+        config = config.model_copy(update={"open": True})
+    return config, key, invitation
 
 
 class SimulatedRunner:

@@ -361,6 +361,7 @@ class Run:
                 nodes=tuple(nodes),
                 has_begun=self._has_begun,
                 page=stage.page,
+                page_once=stage.page_once,
             )
         )
 

@@ -27,6 +27,7 @@ class Stage(Protocol):
         sample_s: the shortest useful interval between samples.
         refresh_s: the interval at which progress is refreshed between samples.
         page: URL of the swarm's dashboard, if it has one.
+        page_once: leads there once, and so may show in a browser's command line.
         may_end: the nodes have an end of their own, that of a program or of epochs.
         ended: when each node that has come to it did so.
         warnings: those of the nodes.
@@ -36,6 +37,7 @@ class Stage(Protocol):
     sample_s: float = 0.0
     refresh_s: float = math.inf
     page: str = ""
+    page_once: str = ""
     may_end: bool = False
     ended: dict[int, float]
     warnings: NodeWarnings

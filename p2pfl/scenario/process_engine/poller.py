@@ -1,4 +1,4 @@
-"""Polls node processes over HTTP: their status, and their models for the consensus distance."""
+"""Polls node processes over HTTPS: their status, and their models for the consensus distance."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.parameters import Vector
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Model, Packet, Pull
+from p2pfl.dashboard.proxy import Proxy
 from p2pfl.errors import WireError
+from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.scenario.process_engine.config import STATUS_S
 from p2pfl.scenario.process_engine.faulty_transport import HOST
 from p2pfl.scenario.process_engine.processes import Condition, NodeProcess
@@ -38,6 +40,7 @@ class Poller:
     Args:
         swarm: the name of the nodes' swarm.
         ports: by the nodes' names.
+        credentials: under the swarm's key.
     """
 
     def __init__(
@@ -46,11 +49,16 @@ class Poller:
         nodes: Sequence[NodeProcess],
         ports: Mapping[str, int],
         session: aiohttp.ClientSession,
+        credentials: Credentials,
     ) -> None:
         self._swarm = swarm
         self._nodes = nodes
         self._ports = ports
         self._session = session
+        self._credentials = credentials
+        self._tls = credentials.client_context()
+        self._proxy: Proxy | None = None
+        self._has_answer = asyncio.Event()
         self._pulled = Counter[tuple[str, int]]()
         self._distance = -FRESH_S, math.nan
 
@@ -60,15 +68,26 @@ class Poller:
         return distance if time.monotonic() - at < FRESH_S else math.nan
 
     def page(self, node: NodeProcess) -> str:
-        """The URL of a node's page."""
-        return f"http://{HOST}:{self._ports[node.name]}/"
+        """The URL of a node's page, while `serve_pages` runs; a browser has no key."""
+        return self._proxy.page(self._address(node)) if self._proxy else ""
+
+    def single_use(self, page: str) -> str:
+        """A URL for a page that may be given to a browser, whose arguments show in `ps`."""
+        return self._proxy.once(page) if self._proxy and page else ""
+
+    async def serve_pages(self) -> None:
+        """Serve the nodes' pages to browsers on this device, once there is one."""
+        await self._has_answer.wait()
+        self._proxy = Proxy(self._credentials)
+        await self._proxy.serve()
 
     async def poll_status(self, node: NodeProcess) -> None:
         """Poll one node's status; each has its own loop, so a frozen node delays no other."""
         while True:
             if node.condition is Condition.RUNNING:
                 with suppress(*_FAILURES):
-                    async with self._session.get(self._url(node, "status")) as response:
+                    url = self._url(node, "status")
+                    async with self._session.get(url, ssl=self._tls) as response:
                         reply = await response.json()
                     # an address may be another program's by now
                     if (reply["name"], reply["swarm"]) == (node.name, self._swarm):
@@ -79,6 +98,7 @@ class Poller:
         """Store a node's status."""
         status["bytes_out"] -= self._pulled[status["node"], status["incarnation"]]
         node.update_status(time.monotonic(), status)
+        self._has_answer.set()
 
     async def poll_distance(self) -> None:
         """Periodically pull all models, if small enough, and compute the consensus distance."""
@@ -96,12 +116,12 @@ class Poller:
     async def _pull(self, node: NodeProcess) -> Vector | None:
         """A node's weights, or None if it has none yet or does not answer in time."""
         about = node.status
-        us = "0" * 32
+        us, url = self._credentials.node, self._url(node, "pull")
         request = Packet(self._swarm, about["layout"], us, about["address"], 1, Pull())
         with suppress(*_FAILURES):
             async with (
                 asyncio.timeout(PULL_S),
-                self._session.post(self._url(node, "pull"), data=wire.encode(request)) as response,
+                self._session.post(url, data=wire.encode(request), ssl=self._tls) as response,
             ):
                 reply = await response.read()
             self._pulled[about["node"], about["incarnation"]] += len(reply)
@@ -111,7 +131,10 @@ class Poller:
         return None
 
     def _url(self, node: NodeProcess, what: str) -> str:
-        return f"{self.page(node)}v1/{what}"
+        return f"https://{self._address(node)}/v1/{what}"
+
+    def _address(self, node: NodeProcess) -> str:
+        return f"{HOST}:{self._ports[node.name]}"
 
 
 def fresh_status(node: NodeProcess) -> Mapping[str, Any]:

@@ -65,6 +65,8 @@ class ProgramProcesses(ProcessStage):
             "name": node.name,
             "port": self._ports[node.name],
             "state_dir": str(node.state_dir),
+            "key_file": self._key_file,
+            "open": False,
         }
         job = {
             "call": {

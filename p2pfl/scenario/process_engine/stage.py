@@ -4,8 +4,8 @@
     play     run scheduled calls when due, and sample the swarm
     end      stop all processes, then read their journals
 
-Nodes serve on loopback and find each other by mDNS there. Network faults are injected by
-`faulty_transport`, once the clock has started.
+Nodes serve on loopback and find each other by mDNS there, under a key that is made for the run and
+lies in its folder. Network faults are injected by `faulty_transport`, once the clock has started.
 
 Every value in the trace is measured: from status replies, pulled models or journals. Deviations
 from the scenario become notes; unsupported keys are rejected before anything starts.
@@ -33,6 +33,8 @@ from p2pfl.config import StopConfig
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.topology import Rule
 from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.churn import scenario_step_times
@@ -66,6 +68,7 @@ from p2pfl.scenario.spec import FaultEvent, NodeLink, Scenario
 from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Conditions, Link
 from p2pfl.storage.kept_models import choose_model
+from p2pfl.support.atomic_write import write_private
 
 log = logging.getLogger(__name__)
 
@@ -222,14 +225,16 @@ class ProcessStage(Stage):
         self._step_s = step_s
         self._name = f"{scenario.name}-{secrets.token_hex(4)}"
         folder.mkdir(parents=True, exist_ok=True)
+        key, self._key_file = SwarmKey.new(), str(folder / "swarm.key")
+        write_private(Path(self._key_file), f"{key.text}\n")
         ports = dict(zip(scenario.names, free_ports(scenario.nodes), strict=True))
         self._ports = ports
         self._network: FaultyNetwork | None = None
         self._update_calls: list[tuple[float, int, int]] = []
         if needs_network(scenario) or self.may_end:  # it also counts the calls for updates
             self._network = FaultyNetwork(folder / "network.npy", list(ports.values()))
-            for key in ("up_bytes_per_s", "down_bytes_per_s"):
-                self._network.lines[key] = getattr(scenario.network, key) or np.nan
+            for rate in ("up_bytes_per_s", "down_bytes_per_s"):
+                self._network.lines[rate] = getattr(scenario.network, rate) or np.nan
         self._tables = None
         self.dealer = Dealer.of(scenario)
         self._shards = self.dealer.shards(task_owners(scenario))
@@ -254,8 +259,10 @@ class ProcessStage(Stage):
         self._late: list[str] = []
         self._announce: Callable[[str], None] = lambda text: None
         self._scheduler = sched.scheduler(self.now, lambda seconds: None)
-        self._poller = poller = Poller(self._name, self.nodes, ports, session)
+        credentials = Credentials.observer(key)
+        self._poller = poller = Poller(self._name, self.nodes, ports, session, credentials)
         loops = [
+            poller.serve_pages(),
             *map(poller.poll_status, self.nodes),
             poller.poll_distance(),
             self._run_scheduled(),
@@ -268,6 +275,7 @@ class ProcessStage(Stage):
         name = self._scenario.names[index]
         values = node_config(self._scenario, index, float(self._step_s[index]))
         values |= {"swarm": self._name, "port": port, "state_dir": str(folder / name)}
+        values["key_file"] = self._key_file
         values["shard"] = f"{self._shards[index] + 1}/{self._scenario.nodes}"
         if "privacy" in values:  # an experiment on this device spends no real budget
             values["privacy"] |= {"directory": str(folder / f"{name}.privacy"), "test": "public"}
@@ -576,7 +584,9 @@ class ProcessStage(Stage):
         started = np.where([node.starts > 0 for node in self.nodes], 1.0, np.nan)
         first = next((node for node in self.nodes if node.is_alive), None)
         is_there = first is not None and first.status_at > first.began
-        self.page = self._poller.page(first) if first and is_there else ""
+        page = self._poller.page(first) if first and is_there else ""
+        if page != self.page:
+            self.page, self.page_once = page, self._poller.single_use(page)
         return Sample(
             times=self.now(),
             presence=np.array([self._presence(node) for node in self.nodes], np.int8),

@@ -123,12 +123,14 @@ class ProgramStage(HostStage):
         assert scenario.program is not None
         if wiped:
             self.wipe(index)
+        # a simulated node has no TLS, and must make no key among the user's own
+        place = {"name": host.name, "state_dir": str(self._scratch / host.name), "open": True}
         call = Call(
             outside()(own_copy)(scenario.program, self._shared.collectors),
             index,
             scenario.nodes,
             deepcopy(dict(scenario.arguments)),
-            self._settings | {"name": host.name, "state_dir": str(self._scratch / host.name)},
+            self._settings | place,
             str(self._scratch / f"{host.name}.privacy"),
             partial(self._on_join, index),
         )

@@ -24,6 +24,8 @@ from p2pfl.core.codecs import encode
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Model, Packet, Pull
 from p2pfl.errors import ConfigError, NetworkError
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.scenario.engine.observe import Recorder
 from p2pfl.scenario.process_engine import stage as stage_processes
 from p2pfl.scenario.process_engine.config import check_supported, needs_network, node_config
@@ -313,8 +315,9 @@ async def test_pulling_models_for_their_distance_is_not_counted_as_traffic(tmp_p
     runner = web.AppRunner(app, shutdown_timeout=0.1)
     await runner.setup()
     async with running_stage(tmp_path, scenario(2)) as stage:
+        tls = Credentials.observer(SwarmKey.load(tmp_path / "swarm.key")).server_context()
         for place, name in enumerate(moved):
-            await web.TCPSite(runner, "127.0.0.1", 0).start()
+            await web.TCPSite(runner, "127.0.0.1", 0, ssl_context=tls).start()
             stage._ports[name] = runner.addresses[place][1]
             ports[stage._ports[name]] = name
         await come_true(lambda: np.isfinite(stage.sample().distance))
