@@ -17,7 +17,10 @@ KEY_HELP = (
     "The swarm's key, as `p2pfl key new` prints it; others on this device can read it with `ps`, "
     "which --key-file avoids."
 )
-KEY_FIX = "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
+KEY_FIX = (
+    "pair this device (`p2pfl pair` at a member, then `p2pfl node --join CODE` here), or give "
+    "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
+)
 """Hint for reading a swarm with a key; an outsider cannot tell whether it is strict."""
 
 observer_options = combine(

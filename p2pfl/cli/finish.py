@@ -105,7 +105,7 @@ def _says_ended(state_dir: Path) -> bool:
 
     try:
         credentials = credentials_for(str(state_dir))
-        (seen, *_) = system.run(find_running(str(state_dir), (), credentials))
+        seen = system.run(find_running(str(state_dir), (), credentials))[0].nodes[0]
         (answer,) = system.run(request_statuses(seen.addresses[:1], credentials, _STATUS_S))
     except P2pflError:
         return False

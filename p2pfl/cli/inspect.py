@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 import p2pfl
-from p2pfl.cli.access import observer, observer_options
+from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.completion import swarms, tasks
 from p2pfl.cli.node_news import kept_model_text
 from p2pfl.cli.options import (
@@ -83,16 +83,20 @@ def peers(
 ) -> None:
     """List the nodes that mDNS sees on this LAN now, and whether they are compatible.
 
-    A swarm with a key does not announce its name. If you give a key, nodes with the same key are
-    compatible.
+    A closed swarm does not announce its name. Its nodes are compatible if you have its key on this
+    device, or give it.
     """
+    from p2pfl.cli.resolve import own_keys
     from p2pfl.lan.discovery.announcement import keyed_name
     from p2pfl.lan.discovery.mdns import browse
 
     layout = None if task is None else layout_of(task, swarm)
     credentials = observer(**keys)
-    swarm = swarm if credentials is None else keyed_name(credentials.tag)
-    rows = [_peer(seen, swarm, layout) for seen in system.run(browse(seconds, interfaces))]
+    own, rows = own_keys(swarm), []
+    for seen in system.run(browse(seconds, interfaces)):
+        held = credentials or own.for_announced(seen)
+        row = _peer(seen, swarm if held is None else keyed_name(held.tag), layout)
+        rows.append(row | {"swarm": own.swarm_name(seen) or row["swarm"]})
     if as_json:
         echo(json.dumps(rows))
     elif rows:
@@ -110,7 +114,7 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
 
     mismatch = incompatibility(seen, swarm, layout, str(wire.VERSION))
     if mismatch is None and swarm is None and is_keyed(seen.swarm):
-        mismatch = "its swarm has a key; give it with --key-file, in a strict swarm with --cert"
+        mismatch = "its swarm is closed; `p2pfl pair` at a member admits this device"
     return {
         "name": seen.name or "?",
         "node": (seen.node or "?")[:8],
@@ -150,7 +154,7 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
     sites, and, with a key, the clocks that certificates depend on. Exit code 1 if anything is
     wrong.
     """
-    from p2pfl.cli.resolve import own_certificate
+    from p2pfl.cli.resolve import own_keys
     from p2pfl.core.wire import wire
     from p2pfl.lan import addresses
     from p2pfl.lan.credentials.certificates import Credentials
@@ -165,9 +169,12 @@ def doctor(task: str | None, as_json: bool, join: str | None, **options: Any) ->
         options["peers"] += invitation.addresses
         if credentials is None and invitation.key is not None:
             credentials = Credentials.observer(invitation.key)
-    elif credentials is None and not (options["peers"] or options["port"]):
-        credentials = own_certificate(options["swarm"])
     options["peers"] = [addresses.join(*addresses.parse(peer)) for peer in options["peers"]]
+    if credentials is None and join is None:
+        own = own_keys(options["swarm"])
+        port = options["port"] and addresses.join("127.0.0.1", options["port"])
+        at = port or next(iter(options["peers"]), None)
+        credentials = system.run(own.for_address(at)) if at else own.only()
     layout = None if task is None else layout_of(task, options["swarm"])
     version = str(wire.VERSION)
     diagnosis = diagnose(**options, layout=layout, version=version, credentials=credentials)
@@ -190,7 +197,7 @@ def status(
     """Show what one node is doing, or list this device's nodes and studies.
 
     Without a name, the list is followed by every node that mDNS finds; --json prints only those.
-    Nodes of a swarm with a key reply only if you give the key, or name a node of this device.
+    Nodes of a closed swarm reply only if you have its key on this device, or give it.
     """
     from p2pfl.cli.own_nodes import own_node_lines
     from p2pfl.cli.resolve import credentials_for
@@ -213,13 +220,15 @@ def _print_statuses(
     from p2pfl.cli.resolve import find_running
     from p2pfl.lan.transport.status_request import request_statuses
 
-    seen = system.run(find_running(which, interfaces, credentials))
-    addresses = [one.addresses[0] for one in seen]
-    answers = system.run(request_statuses(addresses, credentials, _STATUS_TIMEOUT_S))
+    answers = []
+    for accepted, seen in system.run(find_running(which, interfaces, credentials)):
+        addresses = [one.addresses[0] for one in seen]
+        answers += system.run(request_statuses(addresses, accepted, _STATUS_TIMEOUT_S))
     # mDNS lists a crashed node for minutes
     failed = [answer for answer in answers if answer.outcome != "node"]
     if len(failed) == len(answers):
-        raise NetworkError(f"{failed[0]}; {failed[0].fix}")
+        first = failed[0]
+        raise NetworkError(f"{first}; {KEY_FIX if first.outcome == 'keyed' else first.fix}")
     for answer in answers:
         if answer in failed:
             echo(f"p2pfl: {one_line(str(answer))}", err=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import time
 from collections.abc import Sequence
@@ -15,8 +16,9 @@ import click
 from p2pfl.cli.access import KEY_FIX, observer_options
 from p2pfl.cli.options import UserPath, interruptible, json_list_option, running_node_argument
 from p2pfl.cli.output import echo, open_in_browser
-from p2pfl.cli.resolve import credentials_for, find_running
+from p2pfl.cli.resolve import Reached, credentials_for, find_running
 from p2pfl.cli.trust import write_secret
+from p2pfl.dashboard.proxy import Proxy
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import SERVER_NAME, Credentials, format_utc
 from p2pfl.lan.credentials.keys import NODE_KEY
@@ -31,7 +33,7 @@ _OUT_MISSING = (
 )
 _OUT_USELESS = (
     "--out is for the certificate that --prometheus needs in a swarm with a key; leave it out, "
-    "or add --prometheus and --key-file FILE"
+    "or add --prometheus and name a node of such a swarm"
 )
 
 
@@ -41,9 +43,8 @@ Examples:
   p2pfl page                         every node that mDNS finds
   p2pfl page laptop --open           the node of that name, in a browser
   p2pfl page 192.168.1.5:4000
-  p2pfl page --key-file swarm.key    through a local proxy, until Ctrl-C
-  p2pfl page --prometheus            scrape configuration for Prometheus
-  p2pfl page --prometheus --key-file swarm.key --out prometheus.pem
+  p2pfl page --key-file swarm.key    on a device that is no member
+  p2pfl page --prometheus --out prometheus.pem    scrape configuration
 """
 )
 @running_node_argument
@@ -80,41 +81,58 @@ def page(
     """
     if prometheus and (open_browser or as_json):
         raise ConfigError("--prometheus excludes --open and --json; give one of them")
-    credentials = credentials_for(which, **keys)
-    is_out_needed = prometheus and credentials is not None and not credentials.is_strict
-    if is_out_needed != (out is not None):
-        raise ConfigError(_OUT_MISSING if is_out_needed else _OUT_USELESS)
-    if port is not None and (credentials is None or prometheus):
-        raise ConfigError(
-            f"--port applies only to the proxy for a swarm with a key; give {KEY_FIX}"
-        )
-    search = _find_nodes(which, interfaces, credentials, is_page_needed=not prometheus)
-    nodes, errors = system.run(search)
-    if not nodes:
-        raise NetworkError(errors[0])
-    for error in errors:
-        # mDNS lists a crashed node for minutes
-        echo(f"p2pfl: {error}", err=True)
+    found = system.run(find_running(which, interfaces, credentials_for(which, **keys)))
+    _check_options([one.credentials for one in found], port, prometheus, out)
+    swarms = system.run(_answering(found, is_page_needed=not prometheus))
     if prometheus:
+        ((credentials, nodes),) = swarms
         tls = [] if credentials is None else _tls_config(credentials, keys["state_dir"], out)
         echo(_scrape_configs(nodes, tls))
-    elif credentials is None:
-        pages = [f"http://{answer.address}/" for answer in nodes]
-        _print_pages(nodes, pages, is_one=which is not None, as_json=as_json)
+        return
+    proxies = [Proxy(credentials, port or 0) if credentials else None for credentials, _ in swarms]
+    pages = [
+        proxy.page(answer.address) if proxy else f"http://{answer.address}/"
+        for proxy, (_, nodes) in zip(proxies, swarms, strict=True)
+        for answer in nodes
+    ]
+    answers = [answer for _, nodes in swarms for answer in nodes]
+    if not any(proxies):
+        _print_pages(answers, pages, is_one=which is not None, as_json=as_json)
         if open_browser:
             open_in_browser(pages[0])
-    else:
-        from p2pfl.dashboard.proxy import Proxy
+        return
+    with interruptible(), suppress(KeyboardInterrupt):
+        _print_pages(answers, pages, is_one=which is not None, as_json=as_json)
+        if not as_json:
+            echo("(Ctrl-C stops)")
+        if open_browser:
+            first = proxies[0].once(pages[0]) if proxies[0] else pages[0]
+            Thread(target=open_in_browser, args=(first,), daemon=True).start()
+        system.run(_serve([proxy for proxy in proxies if proxy]))
 
-        proxy = Proxy(credentials, port or 0)
-        pages = [proxy.page(answer.address) for answer in nodes]
-        with interruptible(), suppress(KeyboardInterrupt):
-            _print_pages(nodes, pages, is_one=which is not None, as_json=as_json)
-            if not as_json:
-                echo("(Ctrl-C stops)")
-            if open_browser:
-                Thread(target=open_in_browser, args=(proxy.once(pages[0]),), daemon=True).start()
-            system.run(proxy.serve())
+
+def _check_options(
+    swarms: Sequence[Credentials | None], port: int | None, prometheus: bool, out: Path | None
+) -> None:
+    """Raise `ConfigError` for options that do not fit the swarms that were found."""
+    keyed = [credentials for credentials in swarms if credentials is not None]
+    if (prometheus and len(swarms) > 1) or (port is not None and len(keyed) > 1):
+        option = "--prometheus" if prometheus else "--port"
+        raise ConfigError(
+            f"{option} is for one swarm, but there are {len(swarms)}; name a node, or give its "
+            "--state-dir for all nodes of its swarm"
+        )
+    is_out_needed = prometheus and any(not credentials.is_strict for credentials in keyed)
+    if is_out_needed != (out is not None):
+        raise ConfigError(_OUT_MISSING if is_out_needed else _OUT_USELESS)
+    if port is not None and (not keyed or prometheus):
+        raise ConfigError("--port applies only to the proxy for a swarm with a key; leave it out")
+
+
+async def _serve(proxies: Sequence[Proxy]) -> None:
+    async with asyncio.TaskGroup() as tasks:
+        for proxy in proxies:
+            tasks.create_task(proxy.serve(), name=proxy.url)
 
 
 def _print_pages(
@@ -135,31 +153,34 @@ def _print_pages(
         echo(f"{row['page']}{about}")
 
 
-async def _find_nodes(
-    which: str | None,
-    interfaces: Sequence[str],
-    credentials: Credentials | None,
-    *,
-    is_page_needed: bool,
-) -> tuple[list[StatusReply], list[str]]:
-    """Return the selected nodes that reply, and an error message for each of the others.
+async def _answering(
+    found: Sequence[Reached], *, is_page_needed: bool
+) -> list[tuple[Credentials | None, list[StatusReply]]]:
+    """Return the nodes that reply, by their credentials, and print an error for each other one.
 
     Raises:
-        as `find_running`.
+        NetworkError: none replies.
     """
-    seen = await find_running(which, interfaces, credentials)
-    addresses = [one.addresses[0] for one in seen]
-    nodes, errors = [], []
-    for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
-        if answer.outcome == "keyed":
-            errors.append(f"{answer}; give its key: {KEY_FIX}")
-        elif answer.outcome != "node":
-            errors.append(f"{answer}; {answer.fix}")
-        elif is_page_needed and await _refuses_page(answer.address, credentials):
-            errors.append(f"{answer.address} has no page: start that node without --no-page")
-        else:
-            nodes.append(answer)
-    return nodes, errors
+    swarms, errors = [], []
+    for credentials, seen in found:
+        nodes, addresses = [], [one.addresses[0] for one in seen]
+        for answer in await request_statuses(addresses, credentials, _TIMEOUT_S):
+            if answer.outcome == "keyed":
+                errors.append(f"{answer}; {KEY_FIX}")
+            elif answer.outcome != "node":
+                errors.append(f"{answer}; {answer.fix}")
+            elif is_page_needed and await _refuses_page(answer.address, credentials):
+                errors.append(f"{answer.address} has no page: start that node without --no-page")
+            else:
+                nodes.append(answer)
+        if nodes:
+            swarms.append((credentials, nodes))
+    if not swarms:
+        raise NetworkError(errors[0])
+    for error in errors:
+        # mDNS lists a crashed node for minutes
+        echo(f"p2pfl: {error}", err=True)
+    return swarms
 
 
 async def _refuses_page(address: str, credentials: Credentials | None) -> bool:
@@ -190,7 +211,9 @@ def _tls_config(credentials: Credentials, state_dir: str | None, out: Path | Non
         credentials, cert, key = Credentials.reader(credentials.swarm_key, time.time()), out, out
         write_secret(out, (credentials.key.pem() + credentials.chain.pem).decode())
     else:
-        assert credentials.file is not None and state_dir is not None
+        assert credentials.file is not None
+        if state_dir is None:
+            raise ConfigError("in a strict swarm, Prometheus needs a node's key; add --state-dir")
         cert, key = credentials.file.path, Path(state_dir, NODE_KEY)
     until = format_utc(credentials.chain.owner.until)
     return [

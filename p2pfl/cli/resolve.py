@@ -11,6 +11,8 @@ A word that fits two nodes of this device is refused, with the path of each. A n
 to a node with a --state-dir of its own, or to that of the system's service. Within a swarm, a
 name means the node that ran last, even beside a folder of that name, and a note says so.
 If no node matches, the error lists what was seen instead and which option to give.
+
+A key in the options holds. Without one, a command uses the key that this user has for that node.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.cli.access import KEY_FIX, observer, saved_credentials
 from p2pfl.cli.output import echo
@@ -44,11 +46,19 @@ from p2pfl.support.files import user_path
 from p2pfl.support.text import nfc
 
 if TYPE_CHECKING:
+    from p2pfl.cli.own_keys import OwnKeys
     from p2pfl.lan.credentials.certificates import Credentials
 
 BROWSE_S = 2.0
 SERVICE_STATES = Path("/var/lib/p2pfl")
 """Holds the default state directories of examples/p2pfl-node.service; only root can read it."""
+
+
+class Reached(NamedTuple):
+    """Running nodes that accept the same credentials, which are None in open swarms."""
+
+    credentials: Credentials | None
+    nodes: list[PeerAnnouncement]
 
 
 def state_dir_of(
@@ -219,13 +229,11 @@ def credentials_for(
     return None if state_dir is None else saved_credentials(state_dir)
 
 
-def own_certificate(swarm: str | None) -> Credentials | None:
-    """The credentials of the only node that runs on this device, if its swarm is strict."""
-    with suppress(ConfigError, StateError):
-        running = [d for d in own_state_dirs() if is_running(d) and swarm in (None, swarm_of(d))]
-        if len(running) == 1 and (found := saved_credentials(running[0])) and found.is_strict:
-            return found
-    return None
+def own_keys(swarm: str | None = None) -> OwnKeys:
+    """The keys of this user, for one name of a swarm or for all."""
+    from p2pfl.cli.own_keys import OwnKeys
+
+    return OwnKeys(filter(is_running, own_state_dirs()), swarm)
 
 
 async def find_running(
@@ -233,8 +241,11 @@ async def find_running(
     interfaces: Sequence[str],
     credentials: Credentials | None,
     swarm: str | None = None,
-) -> list[PeerAnnouncement]:
+) -> list[Reached]:
     """The running nodes that a word names, each with an address; without a word, all on the LAN.
+
+    Args:
+        credentials: from `credentials_for`; None: the open nodes, and those under this user's keys.
 
     Raises:
         ConfigError: the word can be neither an address, a directory nor a name.
@@ -246,9 +257,9 @@ async def find_running(
     state_dir = state_dir_of(which, swarm, must_run=True)
     is_path = "/" in which or os.sep in which
     if state_dir is not None and (is_path or state_dir == Path(which) or is_running(state_dir)):
-        return [PeerAnnouncement((_address_in(state_dir),))]
+        return [Reached(credentials, [PeerAnnouncement((_address_in(state_dir),))])]
     if ":" in which or which in ("", "localhost") or numeric_host(which) is not None:
-        return [PeerAnnouncement((address_of(which, credentials),))]
+        return [await _at_address(which, credentials, swarm)]
     if is_path:
         raise ConfigError(
             f"'{which}' is neither a directory nor an address; expected HOST:PORT, the state "
@@ -260,6 +271,37 @@ async def find_running(
         if state_dir is None:
             raise
         raise _stopped(state_dir) from None
+
+
+def only_swarm(found: Sequence[Reached]) -> Reached:
+    """What was found, for a command that shows one swarm.
+
+    Raises:
+        NetworkError: these are nodes of several.
+    """
+    swarms = {(one.swarm, one.name_tag): one for group in found for one in group.nodes}
+    named = {one.swarm for one in swarms.values() if one.name_tag}
+    # a keyed node of release 0.17 announces no tag of the name
+    distinct = [one for one in swarms.values() if one.name_tag or one.swarm not in named]
+    if len(distinct) > 1:
+        own = own_keys()
+        names = ", ".join(sorted(f"'{own.swarm_name(one) or one.swarm}'" for one in distinct))
+        raise NetworkError(
+            f"nodes of {len(distinct)} swarms were seen: {names}; choose one with --swarm, or "
+            "name a node"
+        )
+    return found[0]
+
+
+async def _at_address(text: str, credentials: Credentials | None, swarm: str | None) -> Reached:
+    address, scheme = address_of(text), text.rpartition("://")[0]
+    credentials = credentials or await own_keys(swarm).for_address(address, scheme)
+    if scheme == "https" and credentials is None:
+        raise ConfigError(
+            f"'{text}': a node that speaks https is in a closed swarm, and no key of yours "
+            f"reaches it; {KEY_FIX}"
+        )
+    return Reached(credentials, [PeerAnnouncement((address,))])
 
 
 def _address_in(state_dir: Path) -> str:
@@ -288,17 +330,13 @@ def _stopped(state_dir: Path) -> StateError:
     )
 
 
-def address_of(text: str, credentials: Credentials | None) -> str:
+def address_of(text: str) -> str:
     """Return `host:port` of an address, which may have a scheme and a path.
 
     Raises:
         ConfigError: the address is invalid, or has the wrong scheme.
     """
     scheme, colons, rest = text.partition("://")
-    if colons and scheme == "https" and credentials is None:
-        raise ConfigError(
-            f"'{text}': a node that speaks https is in a swarm with a key; give its key: {KEY_FIX}"
-        )
     if colons and scheme not in ("http", "https"):
         raise ConfigError(f"'{text}': nodes speak http, with a key https; give HOST:PORT")
     return join(*parse((rest if colons else text).partition("/")[0]))
@@ -310,13 +348,13 @@ async def discover(
     *,
     swarm: str | None = None,
     name: str | None = None,
-) -> list[PeerAnnouncement]:
+) -> list[Reached]:
     """Return the matching nodes that mDNS sees now; each has at least one address.
 
     Args:
         interfaces: the values of `--interface`.
         credentials: select the swarm with this key; `swarm` is then ignored.
-        swarm: name of an open swarm; None: any.
+        swarm: name of a swarm that is open, or whose key this user has; None: any.
         name: a node's name, id or first eight id digits; None: any.
 
     Raises:
@@ -335,18 +373,30 @@ async def discover(
             f"no node '{name}' was seen, but {', '.join(names)}; give one of these, an address "
             "HOST:PORT, or a state directory"
         )
-    wanted = swarm if credentials is None else keyed_name(credentials.tag)
-    matches = [one for one in named if (one.swarm == wanted if wanted else not is_keyed(one.swarm))]
-    if matches:
-        return await _with_own_addresses(matches, credentials)
-    swarms = sorted({one.swarm or "?" for one in named})
+    own = own_keys(swarm)
+    groups: dict[str | None, Reached] = {}
+    accepted: Credentials | None
+    for one in named:
+        if credentials is not None:
+            accepted, is_wanted = credentials, one.swarm == keyed_name(credentials.tag)
+        else:
+            accepted = own.for_announced(one)
+            is_wanted = bool(accepted) if is_keyed(one.swarm) else swarm in (None, one.swarm)
+        if is_wanted:
+            tag = accepted.tag if accepted else None
+            groups.setdefault(tag, Reached(accepted, [])).nodes.append(one)
+    if groups:
+        return [
+            Reached(key, await _with_own_addresses(nodes, key)) for key, nodes in groups.values()
+        ]
+    swarms = sorted({own.swarm_name(one) or one.swarm or "?" for one in named})
     others = ", ".join(one if is_keyed(one) else f"'{one}'" for one in swarms)
-    if wanted is None:
-        why = f"only nodes of swarms with a key were seen ({others}); give its key: {KEY_FIX}"
+    if credentials is None and swarm is None:
+        why = f"only nodes of closed swarms were seen ({others}), and you have no key; {KEY_FIX}"
     else:
         why = f"no node of this swarm was seen, only nodes of {others}"
         if credentials is None and any(map(is_keyed, swarms)):
-            why += f"; a swarm with a key does not show its name, so give {KEY_FIX}"
+            why += f"; a closed swarm does not show its name, so {KEY_FIX}"
     if credentials is not None:
         why += "; `p2pfl key show` tells whether two devices have the same key; in a strict swarm "
         why += "give the --cert of that swarm"

@@ -186,27 +186,19 @@ async def _ask(
     """The report of the first node that has one.
 
     Raises:
-        ConfigError: the arguments name no node, or nodes of several swarms.
-        NetworkError: no node has one.
+        ConfigError: the arguments name no node.
+        NetworkError: no node has one, or they are of several swarms.
     """
+    from p2pfl.cli.resolve import find_running, only_swarm
+
+    credentials, seen = only_swarm(await find_running(which, interfaces, credentials, swarm))
     failures = []
-    for address in (await _addresses(which, swarm, interfaces, credentials))[:_ASKED_MAX]:
+    for one in seen[:_ASKED_MAX]:
         try:
-            return await request_report(address, credentials)
+            return await request_report(one.addresses[0], credentials)
         except NetworkError as error:
             failures.append(error)
     raise failures[0]
-
-
-async def _addresses(
-    which: str | None, swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
-) -> list[str]:
-    from p2pfl.cli.resolve import find_running
-
-    seen = await find_running(which, interfaces, credentials, swarm)
-    if len(swarms := sorted({one.swarm or "?" for one in seen})) > 1:
-        raise ConfigError(f"there are several swarms ({', '.join(swarms)}); give --swarm NAME")
-    return [one.addresses[0] for one in seen]
 
 
 async def request_report(address: str, credentials: Credentials | None) -> Report:
@@ -222,7 +214,7 @@ async def request_report(address: str, credentials: Credentials | None) -> Repor
 
     (reply,) = await request_statuses([address], credentials, _TIMEOUT_S / 4)
     if reply.outcome == "keyed":
-        raise NetworkError(f"{reply}; give its key: {KEY_FIX}")
+        raise NetworkError(f"{reply}; {KEY_FIX}")
     if reply.outcome != "node":
         raise NetworkError(f"{reply}; give the address that a node prints, or its state directory")
     url = f"{'http' if credentials is None else 'https'}://{address}/v1/data"

@@ -23,7 +23,7 @@ from p2pfl.cli.access import KEY_FIX, observer_options
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import FloatRange, require_packages
 from p2pfl.cli.output import echo
-from p2pfl.cli.resolve import credentials_for, discover, find_running
+from p2pfl.cli.resolve import credentials_for, discover, find_running, only_swarm
 from p2pfl.cli.watch_view import Snapshot, View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.transport.outgoing import connection_error
@@ -42,6 +42,7 @@ VIEW_BYTES = 16 << 20
 """A first view of some hundred nodes with all their curves has about 5 MB."""
 
 _MAX_ERROR_BYTES = 300
+_LOOKING = "looking for nodes on this network"
 
 
 Search: TypeAlias = Callable[[], Awaitable[list[str]]]
@@ -79,29 +80,27 @@ def watch(
 
     The data comes from the first node that replies; if it dies, from another member. If the output
     is not a terminal, one line is printed every few seconds. Keys: q quits, ? shows help. Nodes of
-    a swarm with a key reply only if you give the key.
+    a closed swarm reply only if you have its key on this device, or give it.
     """
     credentials = credentials_for(next(iter(nodes), None), swarm, **keys)
-    candidates = [
-        address
-        for which in nodes
-        for found in system.run(find_running(which, interfaces, credentials, swarm))
-        for address in found.addresses
-    ]
+    candidates: list[str] = []
+    for which in nodes:
+        found = system.run(find_running(which, interfaces, credentials, swarm))
+        accepted, seen = found[0] if len(found) == 1 else only_swarm(found)
+        credentials = credentials or accepted
+        candidates += [address for one in seen for address in one.addresses]
     is_screen = not (once or as_json) and _is_terminal()
     if is_screen:
         require_packages("the screen (--once prints a table instead)", "textual", "plotext")
-
-    async def search() -> list[str]:
-        return await _discover_addresses(swarm, interfaces, credentials)
-
-    first = candidates or (system.run(search()) if once or as_json else [])
-    snapshots = follow(
-        first, swarm=swarm, credentials=credentials, search=None if candidates else search
-    )
+    if not candidates and (once or as_json):
+        credentials, candidates = system.run(_discover_swarm(swarm, interfaces, credentials))
+    if candidates:
+        snapshots = follow(candidates, swarm=swarm, credentials=credentials)
+    else:
+        snapshots = _follow_discovered(swarm, interfaces, credentials)
     try:
         if once or as_json:
-            view, source = system.run(_first_view(snapshots, len(set(first))))
+            view, source = system.run(_first_view(snapshots, len(set(candidates))))
             echo(json_text(view.raw) if as_json else f"{view.table()}\nsource    {source}")
         elif is_screen:
             system.run(_run_screen(snapshots))
@@ -120,22 +119,38 @@ def _is_terminal() -> bool:
 # --- which nodes --------------------------------------------------------------------------------
 
 
-async def _discover_addresses(
+async def _discover_swarm(
     swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
-) -> list[str]:
-    """Return the addresses of one swarm's nodes that mDNS sees now.
+) -> tuple[Credentials | None, list[str]]:
+    """Return the credentials and addresses for one swarm's nodes that mDNS sees now.
 
     Raises:
         NetworkError: no node was seen, or nodes of several swarms.
     """
-    nodes = await discover(interfaces, credentials, swarm=swarm)
-    swarms = sorted({one.swarm for one in nodes if one.swarm})
-    if len(swarms) > 1:
-        names = ", ".join(f"'{name}'" for name in swarms)
-        raise NetworkError(
-            f"nodes of {len(swarms)} swarms were seen: {names}; choose one with --swarm"
-        )
-    return [address for one in nodes for address in one.addresses]
+    accepted, nodes = only_swarm(await discover(interfaces, credentials, swarm=swarm))
+    return accepted, [address for one in nodes for address in one.addresses]
+
+
+async def _follow_discovered(
+    swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
+) -> AsyncGenerator[Snapshot, None]:
+    """Wait until mDNS sees a swarm, which decides on the key, and `follow` it."""
+    addresses: list[str] = []
+    while not addresses:
+        yield Snapshot(None, _LOOKING, is_live=False)
+        try:
+            credentials, addresses = await _discover_swarm(swarm, interfaces, credentials)
+        except NetworkError as error:
+            yield Snapshot(None, str(error), is_live=False)
+            await asyncio.sleep(RETRY_S)
+
+    async def search() -> list[str]:
+        return (await _discover_swarm(swarm, interfaces, credentials))[1]
+
+    snapshots = follow(addresses, swarm=swarm, credentials=credentials, search=search)
+    async with aclosing(snapshots):
+        async for snapshot in snapshots:
+            yield snapshot
 
 
 async def follow(
@@ -161,7 +176,7 @@ async def follow(
         while True:
             candidates = dict.fromkeys([*(view.addresses if view else ()), *addresses])
             if not candidates:
-                yield Snapshot(None, "looking for nodes on this network", is_live=False)
+                yield Snapshot(None, _LOOKING, is_live=False)
             for address in candidates:
                 before = view
                 try:
@@ -216,7 +231,7 @@ async def _views(
                     (await response.content.read(_MAX_ERROR_BYTES)).decode(errors="replace").strip()
                 )
                 if "with a key" in message:
-                    raise NetworkError(f"it is in a swarm with a key; give its key: {KEY_FIX}")
+                    raise NetworkError(f"it is in a closed swarm; {KEY_FIX}")
                 raise NetworkError(f"it answers {response.status}: {printable(message)}")
             try:
                 kind = b""

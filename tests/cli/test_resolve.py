@@ -13,7 +13,7 @@ import pytest
 
 from p2pfl import start_node
 from p2pfl.cli import resolve
-from p2pfl.cli.resolve import address_of, as_path, discover, path_text, state_dir_of
+from p2pfl.cli.resolve import address_of, as_path, discover, find_running, path_text, state_dir_of
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
@@ -45,20 +45,20 @@ def credentials() -> Credentials:
     ],
 )
 def test_an_address_is_parsed_from_host_and_port_or_a_url(text: str, address: str) -> None:
-    assert address_of(text, None) == address
+    assert address_of(text) == address
 
 
 @pytest.mark.parametrize("text", ["laptop", "http://10.0.0.1", "./state/laptop", "", "ftp://a:1"])
 def test_an_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="HOST:PORT"):
-        address_of(text, None)
+        address_of(text)
 
 
-def test_https_requires_a_key(credentials: Credentials) -> None:
-    assert address_of("https://10.0.0.1:4000/", credentials) == "10.0.0.1:4000"
-    hint = "in a swarm with a key; give its key: --key-file FILE, or in a strict swarm --cert FILE"
-    with pytest.raises(ConfigError, match=hint):
-        address_of("https://10.0.0.1:4000/", None)
+async def test_https_requires_a_key(credentials: Credentials) -> None:
+    (found,) = await find_running("https://10.0.0.1:4000/", (), credentials)
+    assert found == (credentials, [PeerAnnouncement(("10.0.0.1:4000",))])
+    with pytest.raises(ConfigError, match=r"in a closed swarm.*`p2pfl pair`.*--key-file FILE"):
+        await find_running("https://10.0.0.1:4000/", (), None)
 
 
 async def discovered(
@@ -75,7 +75,8 @@ async def discovered(
 
     monkeypatch.setattr(resolve, "browse", browse)
     try:
-        return [one.swarm for one in await discover((), key, swarm=swarm, name=name)]
+        found = await discover((), key, swarm=swarm, name=name)
+        return [one.swarm for group in found for one in group.nodes]
     except NetworkError as error:
         return str(error)
 
@@ -95,9 +96,9 @@ async def test_without_a_match_the_error_lists_what_was_seen(
 ) -> None:
     assert "`p2pfl doctor`" in await discovered(monkeypatch, [])
     assert await discovered(monkeypatch, [KEYED, KEYED]) == (
-        f"only nodes of swarms with a key were seen ({KEYED}); give its key: "
-        f"--key-file FILE, or in "
-        "a strict swarm --cert FILE --state-dir DIR"
+        f"only nodes of closed swarms were seen ({KEYED}), and you have no key; pair this device "
+        "(`p2pfl pair` at a member, then `p2pfl node --join CODE` here), or give --key-file FILE, "
+        "or in a strict swarm --cert FILE --state-dir DIR"
     )
     expected = "no node of this swarm was seen, only nodes of 'kitchen'"
     assert await discovered(monkeypatch, ["kitchen"], swarm="garden") == expected

@@ -132,7 +132,7 @@ async def test_without_an_address_nodes_are_found_by_mdns() -> None:
         result = await invoke("--once", "--interface", "lo")
     assert isinstance(result.exception, NetworkError)
     assert all(f"'{name}'" in str(result.exception) for name in (swarm, other))
-    assert str(result.exception).endswith("choose one with --swarm")
+    assert str(result.exception).endswith("choose one with --swarm, or name a node")
 
 
 # --- which node is followed -----------------------------------------------------------------------
@@ -196,7 +196,7 @@ async def test_a_node_that_falls_silent_is_gone() -> None:
         (web.Response(status=503, text="16 watch\x1b already"), "it answers 503: 16 watch?"),
         (
             web.Response(status=400, text="in a swarm with a key: start"),
-            "key; give its key: --key-file",
+            "closed swarm; pair this device",
         ),
         (web.Response(status=302, headers={"Location": "/x"}), "it answers 302"),
         (web.Response(text="<html>"), "it is not a p2pfl node"),

@@ -81,7 +81,7 @@ def test_any_member_shows_all_sites_but_only_what_each_has_published(start, tmp_
             await until(lambda: SPEC_FACT in member.node.layout.facts and member.node.state.mixes)
             asked = "stats", address, "--key-file", key
             await until(lambda: len(json_output(*asked)["scores"]) == 2)
-            assert "give its key" in await asyncio.to_thread(refusal, "stats", address)
+            assert "p2pfl pair" in await asyncio.to_thread(refusal, "stats", address)
             return await asyncio.to_thread(json_output, *asked)
 
     report = asyncio.run(run())
