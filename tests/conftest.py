@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import gc
+import itertools
 import os
 import re
 import signal
@@ -54,6 +55,23 @@ if sys.platform == "win32":
             "platformdirs.user_state_dir",
             lambda name: str(Path(os.environ.get("XDG_STATE_HOME", home), name)),
         )
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _homes(tmp_path_factory):
+    """Nodes keep their user's keys in the folder of states; this one serves shared fixtures."""
+    folder = tmp_path_factory.mktemp("homes")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("XDG_STATE_HOME", str(folder / "shared"))
+        yield (folder / str(number) for number in itertools.count())
+
+
+@pytest.fixture(autouse=True)
+def _own_home(_homes):
+    """Each test is a new user, with no key and no node yet."""
+    with pytest.MonkeyPatch.context() as patch:  # a test may undo its `monkeypatch`
+        patch.setenv("XDG_STATE_HOME", str(next(_homes)))
+        yield
 
 
 @pytest.fixture(autouse=True, scope="session")

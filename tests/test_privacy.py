@@ -165,7 +165,7 @@ async def test_the_budget_waits_for_members_lasts_its_hours_and_ends_for_all_tog
 
 async def test_a_private_node_reveals_no_loss_accuracy_or_count(tmp_path):
     plan = {"members": 1, "hours": 0, "steps": 3, "directory": str(tmp_path / "budgets")}
-    options = {"bind": "127.0.0.1", "mdns": False, "state_dir": tmp_path / "node"}
+    options = {"bind": "127.0.0.1", "mdns": False, "state_dir": tmp_path / "node", "open": True}
     async with (
         p2pfl.start_node(task="digits-linear", epsilon=3, privacy=plan, **options) as node,
         aiohttp.ClientSession(f"http://{node.address}") as session,

@@ -46,8 +46,6 @@ def choose(
     if config.open or given.cert is not None:
         return given, None
     before = access_of(path)
-    if config.open is None and given.tag is None and before != "key":
-        return given, None
     if before == "open" and given.tag is None and config.open is None:
         raise _has_run_open(path)
     own = files.node_ring(path) if before == "key" else None

@@ -218,7 +218,7 @@ def _invitation(
             raise ConfigError("a pairing code brings the key; leave out --open, a key and --cert")
         return redeem(join, config)
     invitation = Invitation.parse(join)
-    if invitation.key is None and invitation.tag is None and config.open is False:
+    if invitation.key is None and invitation.tag is None and not config.open:
         raise ConfigError(
             f"the invitation is to the open swarm '{invitation.swarm}', whose models anybody on "
             "the network can read; add --open (Python: open=True) to join it all the same"

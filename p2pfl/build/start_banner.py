@@ -6,8 +6,6 @@ conditions, so a private node prints them in both.
 
 from __future__ import annotations
 
-from pathlib import Path
-
 from p2pfl.build.options import state_path, word_for
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.running import RunningNode
@@ -35,7 +33,7 @@ def banner(started: RunningNode, ready: Prepared, *, verbose: bool = False) -> s
         "data:  ": _exposure(ready, readers, verbose=verbose),
         "sums:  ": "",
         "state: ": f"{state_path(config)}{chosen}",
-        "status:": f"{status}   (Ctrl-C stops)",
+        "status:": status,
     }
     lines |= ready.role.banner_lines(readers, verbose=verbose)
     if config.study:
@@ -59,23 +57,16 @@ def _title(started: RunningNode, ready: Prepared) -> str:
 
 def _addresses(started: RunningNode, ready: Prepared, *, verbose: bool) -> tuple[str, str]:
     """How to reach the node's page and its status."""
+    addresses = advertising.own_addresses(started.address, ready.config)
+    shown = addresses if verbose else addresses[:1]
+    if ready.access.tag is not None:  # the state directory has the key, or names the certificate
+        word, at = shell.quote(word_for(ready.config)), ", ".join(shown or [started.address])
+        return f"p2pfl page {word} --open", f"p2pfl status {word}   (at {at}; Ctrl-C stops)"
     listening = saved_listening(state_path(ready.config)) or started.address
     host, _, port = listening.rpartition(":")
     here = f"localhost:{port}" if host in ("[::]", "0.0.0.0") else listening  # noqa: S104
-    if ready.access.tag is None:
-        addresses = advertising.own_addresses(started.address, ready.config)
-        shown = addresses if verbose else addresses[:1]
-        return "  ".join(f"http://{at}/" for at in shown), f"http://{here}/v1/status"
-    # the state directory has the swarm's key, or in a strict swarm the key of the certificate
-    key = f"--state-dir {_quoted(state_path(ready.config))}"
-    if ready.access.swarm_key is None and ready.config.cert is not None:
-        key = f"--cert {_quoted(Path(ready.config.cert))} {key}"
-    return f"p2pfl page https://{here} {key} --open", f"p2pfl status https://{here} {key}"
-
-
-def _quoted(path: Path) -> str:
-    """The path as a shell takes it in any working directory."""
-    return shell.quote(path.expanduser().absolute().as_posix())
+    pages = "  ".join(f"http://{at}/" for at in shown)
+    return pages, f"http://{here}/v1/status   (Ctrl-C stops)"
 
 
 def _trust(ready: Prepared) -> str:
@@ -84,8 +75,8 @@ def _trust(ready: Prepared) -> str:
         return "OPEN: anybody on this network can read and join it; --closed makes a key"
     if access.swarm_key is None:
         return f"only nodes that were admitted by the key of {access.tag}, over TLS"
-    pair = f"\n`p2pfl pair --at {shell.quote(word_for(ready.config))}` adds a device"
-    return f"only holders of the key {access.tag}, over TLS{'' if ready.study else pair}"
+    pair = "" if ready.study else "; `p2pfl pair` adds a device"
+    return f"only holders of the key {access.tag}, over TLS{pair}"
 
 
 def _exposure(ready: Prepared, readers: str, *, verbose: bool) -> str:

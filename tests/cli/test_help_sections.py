@@ -25,6 +25,6 @@ def test_beginners_come_first_and_everything_has_its_section(command, first, oth
 def test_the_first_help_has_a_dozen_commands_and_leads_to_the_rest():
     text = CliRunner().invoke(cli, ["--help"]).output
     shown = re.findall(r"^  ([a-z-]+)  ", text.partition("Train on")[2], re.M)
-    assert (len(shown), shown[0]) == (12, "node")
+    assert (len(shown), shown[0]) == (13, "node")
     assert "`p2pfl --help-all`" in text
     assert set(cli.commands) <= set(re.findall(r"[a-z-]+", text))

@@ -53,7 +53,7 @@ async def test_the_banner_is_short_and_verbose_says_the_rest(tmp_path, table):
     assert lines[1].startswith("page:")
     assert len(lines) <= 10
     assert max(map(len, lines)) <= 90
-    for fact in ("predicts diagnosis", "left out: patient", "OPEN", "can read training data"):
+    for fact in ("predicts diagnosis", "left out: patient", "p2pfl pair", "can read training data"):
         assert fact in short
     assert "weights" not in short
     assert "groups of 10 rows or more" in long

@@ -180,7 +180,8 @@ async def test_without_the_key_the_error_says_how_to_give_it() -> None:
     async with live_node("anna", swarm_key=KEY) as anna:
         error = str(await refused(anna.address))
         assert error.startswith(f"{anna.address} requires its swarm's key")
-        assert "; give its key: --key-file FILE, or in a strict swarm --cert FILE" in error
+        assert "; pair this device (`p2pfl pair` at a member" in error
+        assert "--key-file FILE, or in a strict swarm --cert FILE" in error
         assert "--key-file" in str(await refused(anna.url))
 
 
@@ -323,9 +324,9 @@ async def test_a_real_prometheus_scrapes_a_keyed_and_a_strict_swarm(
         (("--prometheus", "--open"), "--prometheus excludes --open and --json"),
         (("--prometheus", "--json"), "--prometheus excludes --open and --json"),
         (("--prometheus", "--key", KEY.text), "in a swarm with a key needs --out FILE"),
-        (("--prometheus", "--out", "x.pem"), "leave it out, or add --prometheus and --key-file"),
+        (("--prometheus", "--out", "x.pem"), "leave it out, or add --prometheus and name a node"),
         (("--key", KEY.text, "--out", "x.pem"), "leave it out, or add --prometheus and"),
-        (("--port", "8001"), "--port applies only to the proxy for a swarm with a key; give --key"),
+        (("--port", "8001"), "--port applies only to the proxy for a swarm with a key; leave it"),
     ],
 )
 async def test_conflicting_options_are_a_clear_error(
@@ -397,17 +398,14 @@ def test_a_node_says_where_its_page_is_or_how_to_open_it(tmp_path: Path, key_fil
         lines = banner(running, ready).splitlines()  # type: ignore[arg-type]
         return next((line for line in lines if line.startswith("page:")), "")
 
-    assert line("127.0.0.1:4000") == "page:   http://127.0.0.1:4000/"
+    assert line("127.0.0.1:4000", open=True) == "page:   http://127.0.0.1:4000/"
     assert line("127.0.0.1:4000", page=False) == ""
+    assert line("127.0.0.1:4000", name="anna") == "page:   p2pfl page anna --open"
     state = tmp_path / "my state"
-    assert line("[::]:4000", key_file=key_file, state_dir=str(state)) == (
-        f"page:   p2pfl page https://localhost:4000 --state-dir {quote(state.as_posix())} --open"
-    )
-    cert = admitted(tmp_path)[1]
-    assert line("[::]:4000", cert=cert, state_dir=str(state)) == (
-        f"page:   p2pfl page https://localhost:4000 --cert {quote(Path(cert).as_posix())} "
-        f"--state-dir {quote(state.as_posix())} --open"
-    )
+    for access in {}, {"key_file": key_file}, {"cert": admitted(tmp_path)[1]}:
+        assert line("127.0.0.1:4000", **access, state_dir=str(state)) == (
+            f"page:   p2pfl page {quote(str(state))} --open"
+        )
 
 
 async def test_with_a_key_the_commands_of_the_banner_can_be_pasted(
@@ -417,7 +415,9 @@ async def test_with_a_key_the_commands_of_the_banner_can_be_pasted(
     ready = prepare(DeviceConfig(task="digits-numpy", name="anna", key_file=key_file, **local))
     async with run_node(ready) as running:
         lines = dict(one.split(":", 1) for one in banner(running, ready).splitlines())
-        _, *status = shlex.split(lines["status"].removesuffix("(Ctrl-C stops)"))
+        _, *status = shlex.split(
+            lines["status"].removesuffix(f"(at {running.address}; Ctrl-C stops)")
+        )
         assert (await asyncio.to_thread(json_output, *status))["name"] == "anna"
         assert shlex.split(lines["page"]) == ["p2pfl", "page", *status[1:], "--open"]
 
@@ -431,7 +431,7 @@ def test_a_node_writes_scalars_for_tensorboard_and_says_where_its_page_is(tmp_pa
     command += ["--tensorboard", str(tmp_path / "tb"), "--name", "anna"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     assert done.returncode == 0, done.stderr
-    assert re.search(r"^page:   http://127\.0\.0\.1:\d+/$", done.stdout, re.M)
+    assert re.search(r"^page:   p2pfl page .*state'? --open$", done.stdout, re.M)
     (folder,) = (tmp_path / "tb").iterdir()
     assert folder.name.startswith("anna-")
     assert list(folder.glob("events.out.tfevents.*"))

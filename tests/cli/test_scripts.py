@@ -39,12 +39,14 @@ FLAGS = {
     "retire": BOTH,
     "deny": BOTH,
     "allow": BOTH,
+    "lock-out": BOTH,
     # runs until it is stopped; `status --json` asks it
     "node": {QUIET},
     "serve": {QUIET},
     "finish": {QUIET},
     # print their answer and nothing else
     "invite": {JSON},
+    "pair": {JSON},
     "key new": {JSON},
     "key show": {JSON},
     "id": {JSON},

@@ -170,7 +170,7 @@ class Node:
     @property
     def port(self) -> int:
         """The port from its banner."""
-        found = re.search(r"^status: .*://localhost:(\d+)", self.stdout, re.M)
+        found = re.search(r"^status: .*(?:://localhost|\(at \S+):(\d+)", self.stdout, re.M)
         assert found is not None, f"{self.command}:\n{self.stdout}"
         return int(found[1])
 
@@ -280,7 +280,7 @@ class Session:
         return text.replace(script, shlex.quote(str(copy)))
 
     def _fill_in(self, text: str) -> str:
-        """Fill in this host's name, the first node's port, and the last request, invitation or code."""
+        """Fill in the host's name, the first node's port, the last request, invitation or code."""
         text = text.replace("my-laptop", socket.gethostname()[:64])
         first = [node for node in self._nodes if node.host == 0]
         if STANDARD in text and first and STANDARD_PORT not in first[0].command.text:

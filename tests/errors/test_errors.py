@@ -59,6 +59,7 @@ def test_a_peers_fault_is_never_taken_for_ours():
         TaskError,
         CodeError,
         errors.RuleError,
+        errors.SaveError,
         StateError,
         ProtectionError,
         LearnerError,

@@ -40,11 +40,13 @@ from tempfile import TemporaryDirectory
 from typing import IO, Any, TypeVar
 from urllib.request import urlopen
 
+from p2pfl.cli.access import saved_credentials
 from p2pfl.core.events import Event
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.storage.identity import JOURNAL
 from p2pfl.storage.journal import events
+from p2pfl.storage.state_files import local_address
 from tests.integration.netns import Lan
 
 PATIENCE_S = 90.0
@@ -54,7 +56,7 @@ PROGRAM = (sys.executable, "-W", "error", "-m", "p2pfl")
 
 _POLL_S = 0.1
 _ANSWER_S = 5.0
-_STATUS = re.compile(r"^status: (?:http|p2pfl status https)://([^\s/]+)[/ ]", re.MULTILINE)
+_STATUS = re.compile(r"^status: (?:p2pfl status|http://([^\s/]+)/)", re.MULTILINE)
 _TRACEBACK = re.compile(r"Traceback|Exception ignored|Warning: ")
 _CLONE_NEWNET = 0x40000000
 
@@ -75,7 +77,8 @@ class Forked:
     """
 
     def __init__(self, arguments: Sequence[str], out: Path, errors: Path, group: int = 0) -> None:
-        self._process = _WARM.Process(target=_run, args=(arguments, str(out), str(errors), group))
+        given = arguments, str(out), str(errors), group, os.environ.get("XDG_STATE_HOME")
+        self._process = _WARM.Process(target=_run, args=given)
         self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
@@ -99,9 +102,11 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
-def _run(arguments: Sequence[str], out: str, errors: str, group: int) -> None:
+def _run(arguments: Sequence[str], out: str, errors: str, group: int, states: str | None) -> None:
     from p2pfl.cli import main
 
+    if states is not None:  # the server still has those of the test that began it
+        os.environ["XDG_STATE_HOME"] = states
     os.setpgid(0, group)
     for number, path in ((1, out), (2, errors)):
         os.dup2(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), number)
@@ -118,7 +123,7 @@ class NodeProcess:
         address: where it serves, `host:port`; known once `ready` returned.
         id: its node id; known once `ready` returned.
         last: the status it gave last.
-        tls: the client context that its status is fetched with, in a swarm with a key.
+        tls: the client context that its status is fetched with, in place of one with its own key.
     """
 
     def __init__(self, name: str, command: list[str], folder: Path, guard: Guard) -> None:
@@ -126,6 +131,7 @@ class NodeProcess:
         self.state_dir = folder / name
         self.address = self.id = ""
         self.last: Status = {}
+        self._own_tls: ssl.SSLContext | None = None
         self.tls: ssl.SSLContext | None = None
         self._command = command
         self._out, self._errors = folder / f"{name}.out", folder / f"{name}.err"
@@ -210,7 +216,8 @@ class NodeProcess:
             if self._running.poll() is not None or time.monotonic() > until:
                 raise AssertionError(f"{self.name} does not come up\n{self.report()}")
             await asyncio.sleep(_POLL_S / 2)
-        self.address = match[1].replace("localhost", "127.0.0.1")
+        self.address = (match[1] or local_address(self.state_dir)).replace("localhost", "127.0.0.1")
+        self._own_tls = None if match[1] else saved_credentials(self.state_dir).client_context()
         now = await self.until(bool, until - time.monotonic())
         self.id = now["node"]
         return now
@@ -227,8 +234,8 @@ class NodeProcess:
 
     async def _read_status(self) -> Status:
         assert self._poller is not None
-        loop = asyncio.get_running_loop()
-        self.last = await loop.run_in_executor(self._poller, _fetch_status, self.address, self.tls)
+        loop, tls = asyncio.get_running_loop(), self.tls or self._own_tls
+        self.last = await loop.run_in_executor(self._poller, _fetch_status, self.address, tls)
         return self.last
 
     async def until(

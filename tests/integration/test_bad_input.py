@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from p2pfl.access.files import made_users_ring
 from p2pfl.cli import main
 from p2pfl.storage.identity import IDENTITY
 from tests.integration.nodes import PATIENCE_S, PROGRAM, TASK, Nodes, p2pfl
@@ -79,6 +80,7 @@ def refused(
     """The error of `p2pfl node` with these options; checks its form, and that no file changes."""
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_STATE_HOME", str(folder / "home"))
+    made_users_ring("default")  # a start that fails late may leave the user's new key, and no more
 
     def refused(*options: str, state: str = "state") -> str:
         before = tree(folder)

@@ -76,7 +76,7 @@ async def test_key_holders_mix_and_a_stranger_gets_nothing(
     assert now["node"] == NodeKey.load(anna.state_dir / "node.key").node
     assert nodes.swarm not in await announced_swarms()
 
-    stranger = nodes.start("stranger", "--peer", address)
+    stranger = nodes.start("stranger", "--open", "--peer", address)
     other_key = SwarmKey.new()
     other = nodes.start(
         "other",
@@ -136,7 +136,7 @@ async def test_status_peers_and_doctor_need_the_key(
     row = peer(knowing, drawn)
     assert (row["name"], row["compatible"]) == ("anna", "yes")
     assert peer(guessing, drawn)["compatible"] == (
-        "no: its swarm has a key; give it with --key-file, in a strict swarm with --cert"
+        "no: its swarm is closed; `p2pfl pair` at a member admits this device"
     )
 
     # all nodes on this device are local ones to the doctor

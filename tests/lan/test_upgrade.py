@@ -88,7 +88,7 @@ async def test_an_old_initiator_gets_the_fix_and_is_logged_once(
 ) -> None:
     header = msgpack.packb([4, "probe"])
     body = wire.LENGTH.pack(len(header)) + header
-    async with start_node(**LOCAL, state_dir=str(tmp_path)) as node:
+    async with start_node(**LOCAL, open=True, state_dir=str(tmp_path)) as node:
         for _ in range(2):
             async with aiohttp.request(
                 "POST", f"http://{node.address}/v1/probe", data=body
@@ -106,7 +106,7 @@ async def test_an_old_responder_is_reported_as_another_version(
 
     async with RawTestServer(refuse) as server, asyncio.timeout(60):
         address = f"127.0.0.1:{server.port}"
-        async with start_node(**LOCAL, state_dir=str(tmp_path), peers=[address]) as node:
+        async with start_node(**LOCAL, open=True, state_dir=str(tmp_path), peers=[address]) as node:
             while not node.status()["incompatible"]:  # noqa: ASYNC110 (a node has no event for it)
                 await asyncio.sleep(0.01)
             assert node.node.incompatible.others[address].reason is Reason.VERSION

@@ -122,7 +122,7 @@ def test_a_checkpoint_of_another_model_is_refused_with_the_difference(join, size
 
 @pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 def test_forked_workers_keep_neither_the_port_nor_a_connection_nor_the_lock(join):
-    first = join("a", np.ones(2))
+    first = join("a", np.ones(2), open=True)
     loader = DataLoader([0], num_workers=1, persistent_workers=True, multiprocessing_context="fork")
     with closing(HTTPConnection(first.address, timeout=30)) as peer:
         peer.request("GET", "/v1/status")
@@ -130,7 +130,7 @@ def test_forked_workers_keep_neither_the_port_nor_a_connection_nor_the_lock(join
         list(loader)
         inherited = psutil.Process(loader._iterator._workers[0].pid).open_files()
         assert not [file.path for file in inherited if file.path.endswith(f"/{LOCK}")]
-        assert join("a", np.ones(2), port=peer.port).address == first.address
+        assert join("a", np.ones(2), port=peer.port, open=True).address == first.address
         assert peer.sock.recv(1) == b""
 
 

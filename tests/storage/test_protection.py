@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 import shutil
 
 import numpy as np
@@ -77,14 +78,14 @@ async def test_a_key_is_dropped_or_replaced_only_on_request(folder, is_old):
     if is_old:
         folder.as_left_by_0_2()
     with pytest.raises(ProtectionError, match="open its model to anybody") as refused:
-        await folder.run()
+        await folder.run(open=True)
     with pytest.raises(ProtectionError, match="share its model under the key"):
         await folder.run(OTHER_KEY)
     flag, invitation = refused.value.options
     assert flag == "--join"
     async with p2pfl.start_node(task=str(folder.task), join=invitation, **folder.local):
         assert KEY not in (folder.path / PROTECTION).read_text()
-    assert "OPEN" in await folder.run(change_protection=True)
+    assert "OPEN" in await folder.run(open=True, change_protection=True)
 
 
 async def test_a_forgotten_fault_model_is_named(folder):
@@ -115,7 +116,7 @@ async def test_weights_without_noise_never_come_under_the_guarantee(folder, is_o
     assert "not covered" in text and "sent under another protection" in text
     assert folder.mark() == folder.spent()
     assert checkpoint_file.newest(folder.path / "without-noise-1").saved.age > 0
-    assert "Changed on request to no key and epsilon 3" in folder.evidence()
+    assert re.search(r"Changed on request to the key of \w{16} and epsilon 3", folder.evidence())
 
 
 async def test_an_export_has_its_weights_mark_and_a_fine_tuned_one_none(folder, tmp_path):
@@ -146,7 +147,7 @@ async def test_epsilon_is_dropped_or_raised_only_on_request_and_the_report_says_
         await folder.run(epsilon=8)
     assert "Changed" not in folder.evidence()
     await folder.run(change_protection=True)
-    assert "Changed on request to no key and no epsilon" in folder.evidence()
+    assert re.search(r"Changed on request to the key of \w{16} and no epsilon", folder.evidence())
     assert folder.mark() == "none"
 
 

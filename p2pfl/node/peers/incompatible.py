@@ -232,7 +232,6 @@ class Incompatible:
             self.swarm,
             self.clock(),
             is_alone=len(members) == 1 or others is not self.others,
-            is_keyed=self.is_keyed,
         )
         if is_new:
             log.warning("%s", self.alone.why)
@@ -280,7 +279,6 @@ class AloneWarning:
         now: float,
         *,
         is_alone: bool,
-        is_keyed: bool,
     ) -> bool:
         """Update `why`; return True if it should be logged now.
 
@@ -288,7 +286,6 @@ class AloneWarning:
             others: incompatible peers by address.
             swarm: this node's swarm name.
             is_alone: there is no other verified member.
-            is_keyed: our swarm has a key.
         """
         reasons = FIXES.keys() & {other.reason for other in others.values()}
         if not (is_alone and reasons):
@@ -302,7 +299,7 @@ class AloneWarning:
         self._since = now
         self._reasons = reasons
         ranked = _likeliest_first(reasons, others, swarm)
-        first, *more = (_explain(reason, others, swarm, is_keyed=is_keyed) for reason in ranked)
+        first, *more = (_explain(reason, others, swarm) for reason in ranked)
         if ranked[0] is not Reason.SWARM:
             first = f"no other node mixes with this one; {first}"
         self.why = ". Also: ".join([first, *more])
@@ -331,14 +328,10 @@ def _likeness(name: str, other: str) -> float:
     return SequenceMatcher(None, name.casefold(), other.casefold()).ratio()
 
 
-def _explain(
-    reason: Reason, others: Mapping[str, IncompatiblePeer], swarm: str, *, is_keyed: bool
-) -> str:
+def _explain(reason: Reason, others: Mapping[str, IncompatiblePeer], swarm: str) -> str:
     from p2pfl.support import shell
 
     doctor = f"p2pfl doctor --swarm {shell.quote(swarm)}"
-    if is_keyed:
-        doctor += " --key-file FILE"
     fix = FIXES[reason].format(doctor=doctor)
     if reason is Reason.SWARM:
         similar = _similar_swarms(others, swarm)

@@ -332,8 +332,8 @@ def _check_options(config: DeviceConfig, access: Access) -> None:
         raise ConfigError("a member without data carries the sums as it is; leave --roster out")
     if access.tag is None:
         raise ConfigError(
-            "--roster needs a swarm with a key, since an open one signs nothing; make one with "
-            "`p2pfl key new` and add --key-file, or --join its invitation"
+            "--roster needs a swarm with a key, since an open one signs nothing; leave out "
+            "--open, and --join its invitation or a code from `p2pfl pair`"
         )
     if config.task != NO_TASK and not may_be_table(config.task):
         raise ConfigError(f"--roster is for a table or a folder of images, not {config.task}")

@@ -43,7 +43,7 @@ def reached(port):
 
 async def test_a_node_follows_the_addresses_of_its_interface(addresses, tmp_path):
     options = {"interfaces": ["eth0"], "mdns": False, "step_s": 0.05, "state_dir": tmp_path}
-    async with p2pfl.start_node(task="digits-numpy", **options) as running:
+    async with p2pfl.start_node(task="digits-numpy", open=True, **options) as running:
         port = running.node.transport.port
         assert reached(port) == {1, 2}
         addresses["eth0"] = ["127.0.0.4"]

@@ -122,7 +122,7 @@ def test_a_node_that_sees_nobody_or_has_peers_does_not_warn(
     assert alone_warnings(caplog, seconds=100) == []
     alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
     for now in range(100):
-        assert not alone.update(others, "r", now, is_alone=now % 19 > 0, is_keyed=False)
+        assert not alone.update(others, "r", now, is_alone=now % 19 > 0)
 
 
 def test_a_new_reason_is_logged_and_similar_swarm_names_come_first() -> None:
@@ -133,7 +133,7 @@ def test_a_new_reason_is_logged_and_similar_swarm_names_come_first() -> None:
     }
 
     def reported(now: float) -> str | None:
-        is_new = alone.update(others, "kitchen2", now, is_alone=True, is_keyed=True)
+        is_new = alone.update(others, "kitchen2", now, is_alone=True)
         return alone.why if is_new else None
 
     assert reported(0) is None
@@ -146,7 +146,7 @@ def test_a_new_reason_is_logged_and_similar_swarm_names_come_first() -> None:
 
 @pytest.mark.parametrize(
     ("theirs", "order"),
-    [("kitchen", ("--swarm", "--key-file")), ("garage", ("--key-file", "--swarm"))],
+    [("kitchen", ("--swarm", "p2pfl pair")), ("garage", ("p2pfl pair", "--swarm"))],
 )
 def test_all_reasons_are_given_and_a_mistyped_swarm_name_comes_first(theirs, order) -> None:
     alone = AloneWarning()
@@ -155,14 +155,14 @@ def test_all_reasons_are_given_and_a_mistyped_swarm_name_comes_first(theirs, ord
         "10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", theirs),
     }
     for now in (0, 20):
-        alone.update(others, "kitchn", now, is_alone=True, is_keyed=False)
+        alone.update(others, "kitchn", now, is_alone=True)
     assert alone.why.index(order[0]) < alone.why.index(order[1])
 
 
 def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -> None:
     alone, others = AloneWarning(), {"10.0.0.9:1": IncompatiblePeer(Reason.SWARM, "", "garage")}
     reported = [
-        (alone.update(others, "r", now, is_alone=now not in (50, 51), is_keyed=False), alone.why)
+        (alone.update(others, "r", now, is_alone=now not in (50, 51)), alone.why)
         for now in range(100)
     ]
     assert [at for at, (is_new, _) in enumerate(reported) if is_new] == [20]
@@ -172,9 +172,9 @@ def test_the_reason_stands_in_the_status_while_it_lasts_and_is_reported_once() -
 @pytest.mark.parametrize(
     ("kind", "expected"),
     [
-        (PeerForeign, "the same --key-file"),
+        (PeerForeign, "run `p2pfl pair` at one"),
         (PeerUntimely, "`timedatectl set-ntp true`"),
-        (PeerUnreachable, "--key-file FILE`"),
+        (PeerUnreachable, "`p2pfl doctor --swarm "),
     ],
 )
 @virtual

@@ -186,7 +186,7 @@ async def test_other_rows_change_no_route_page_metric_document_or_mdns_record(cl
 @pytest.mark.parametrize(
     ("changes", "text"),
     [
-        ({"has_key": False}, "needs a swarm with a key"),
+        ({"has_key": False, "open": True}, "needs a swarm with a key"),
         ({"spec": None}, "needs a pinned spec"),
         ({"task": "digits-numpy"}, "is for a table"),
         ({"no_data": True}, "leave --roster out"),
