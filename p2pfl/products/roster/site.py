@@ -349,7 +349,8 @@ def _check_options(config: DeviceConfig, access: Access) -> None:
     }
     if given := [option for option, value in of_gossip.items() if value is not None]:
         raise ConfigError(f"a node with --roster trains no model by gossip; leave {given[0]} out")
-    if config.fault_model == "byzantine":  # not refused, since release 0.4 accepted it
-        log.warning(
-            "--fault-model byzantine does not guard secure sums: any site can falsify a total"
+    if config.fault_model == "byzantine":
+        raise ConfigError(
+            "--fault-model byzantine cannot guard secure sums, in which any site can falsify a "
+            "total; give --fault-model crash"
         )

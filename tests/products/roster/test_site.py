@@ -122,9 +122,9 @@ def unsealed(packet):
 @pytest.mark.slow
 @pytest.mark.usefixtures("plain_documents")
 def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics, monkeypatch):
-    # The number and lengths of sums follow from totals, as SECURITY.md says. Edition 0 of `stats`
-    # has the same ones for both tables, so any difference here would be a leak of the node.
-    monkeypatch.setattr("p2pfl.products.sums.rules.respondent.EDITION", 0)
+    # The number and lengths of sums follow from totals, as SECURITY.md says. With coarse quartiles,
+    # both tables have the same ones, so any difference here would be a leak of the node.
+    monkeypatch.setattr("p2pfl.products.tables.sums.quartiles._SPLITS_MAX", 0)
     before = packets(clinics)
     write(clinics.folder / "south.csv", OTHER_ROWS)
     after = packets(clinics)
@@ -192,6 +192,7 @@ async def test_other_rows_change_no_route_page_metric_document_or_mdns_record(cl
         ({"no_data": True}, "leave --roster out"),
         ({"cycles": 5}, "leave --cycles out"),
         ({"members": 3}, "leave --members out"),
+        ({"fault_model": "byzantine"}, "cannot guard secure sums"),
         ({"task": None, "spec": None, "epsilon": 1}, "node.sum is exact"),
         ({"task": None}, "add the table"),
         ({"privacy": {"epsilon": 1, "delta": 0.01}, "task": "large"}, "below 1 / 777 rows"),
@@ -204,12 +205,6 @@ def test_a_start_that_cannot_work_is_one_sentence(clinics, changes, text):
         changes = changes | {"task": write(clinics.folder / "large.csv", OTHER_ROWS)}
     with pytest.raises(ConfigError, match=text):
         clinics.prepare(**changes)
-
-
-@pytest.mark.parametrize(("fault_model", "warnings"), [("byzantine", 1), ("crash", 0)])
-def test_robust_mode_warns_that_it_does_not_guard_sums(clinics, caplog, fault_model, warnings):
-    clinics.prepare(fault_model=fault_model)
-    assert caplog.text.count("--fault-model byzantine does not guard secure sums") == warnings
 
 
 async def test_a_node_that_is_not_listed_is_told_its_id(clinics):

@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 from pydantic import BaseModel, ConfigDict
 
 from p2pfl.core.privacy.budget import NO_HASHES, Budget, Hashes, SharedNoise
@@ -28,7 +27,7 @@ from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text
 
 FEW_ROWS = 10
-"""Totals that differ by fewer rows need a warning."""
+"""Totals that differ by the rows of fewer people need a warning."""
 _ROUNDING = 1e-9
 
 
@@ -229,7 +228,6 @@ class Accounts:
         of_rows, of_site = [], []
         for ledger in filter(None, (self.ledger, *self._sharing())):
             for columns, rows in _row_sets(plan.rows):
-                is_used = np.isin(ledger.hashes, rows)
                 for shown in ledger.shown:
                     if not (common := sorted({*columns} & {*shown.columns})):
                         continue
@@ -237,21 +235,23 @@ class Accounts:
                     if ledger is not self.ledger:
                         name = "a question to another node here"
                     summed = f"{name} has summed {list_text(common)} over"
-                    before, changed = _compared(len(rows), is_used, shown)
-                    if 0 < changed < FEW_ROWS:
-                        of_rows.append((changed, summed))
-                    elif (before < FEW_ROWS) != (len(rows) < FEW_ROWS):
-                        of_site.append((before, len(rows), summed))
+                    before = _rows_of(shown, ledger)
+                    changes = _changes(before, rows)
+                    if 0 < (people := max(map(plan.people, changes))) < FEW_ROWS:
+                        of_rows.append((max(map(len, changes)), people, summed))
+                    elif (plan.people(before) < FEW_ROWS) != (plan.people(rows) < FEW_ROWS):
+                        of_site.append((len(before), len(rows), summed))
         if of_rows:
-            changed, summed = min(of_rows)
+            changed, people, summed = min(of_rows)
+            whose = "rows" if people == changed else "people"
             yield (
                 f"{summed} the same rows of this site but for {changed}: the difference of the "
-                "totals can show the values of single rows"
+                f"totals can show the values of single {whose}"
             )
         if of_site:
-            before, now, summed = min(of_site)
+            earlier, now, summed = min(of_site)
             yield (
-                f"{summed} {count_text(before, 'row')} of this site, and this one takes {now:,}: "
+                f"{summed} {count_text(earlier, 'row')} of this site, and this one takes {now:,}: "
                 "the difference of the totals can show this site's own figures"
             )
 
@@ -282,16 +282,17 @@ def _row_sets(summed: Mapping[str, Hashes]) -> list[tuple[tuple[str, ...], Hashe
     return [(tuple(names), np.frombuffer(rows, np.uint64)) for rows, names in columns.items()]
 
 
-def _compared(rows: int, is_used: NDArray[np.bool_], shown: Shown) -> tuple[int, int]:
-    """The size of an earlier set of rows, and how many additions, removals or edits give a new one.
+def _rows_of(shown: Shown, ledger: RosterLedger) -> Hashes:
+    was_used = np.unpackbits(np.frombuffer(shown.rows, np.uint8), count=len(ledger.hashes))
+    return ledger.hashes[was_used.astype(bool)]
 
-    Args:
-        rows: the size of the new set.
-        is_used: for each row of the ledger, whether it is in the new set.
-    """
-    was_used = np.unpackbits(np.frombuffer(shown.rows, np.uint8), count=len(is_used)).astype(bool)
-    before = int(was_used.sum())
-    common = int((was_used & is_used).sum())
-    if not common and min(rows, before) >= FEW_ROWS:  # another spec gives rows other hashes
-        common = min(rows, before)
-    return before, max(rows, before) - common
+
+def _changes(before: Hashes, rows: Hashes) -> tuple[Hashes, Hashes]:
+    """The rows that have gone from a set, and those that have come; an edited one is in both."""
+    gone, added = (
+        np.setdiff1d(one, other, assume_unique=True)
+        for one, other in ((before, rows), (rows, before))
+    )
+    if len(gone) == len(before) and (common := min(len(rows), len(before))) >= FEW_ROWS:
+        return gone[common:], added[common:]  # another spec gives rows other hashes
+    return gone, added

@@ -7,6 +7,7 @@ a row is, the one that gives the fewest people counts.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
@@ -34,6 +35,11 @@ class People:
     def take(self, rows: NDArray[Any] | slice) -> People:
         """The people of these rows only, which are given as a mask, as indices or as a slice."""
         return People(tuple(one[rows] for one in self.ids), self.names)
+
+    def without(self, names: Collection[str]) -> People:
+        """As if these columns did not tell."""
+        kept = [at for at, name in enumerate(self.names) if name not in names]
+        return People(tuple(self.ids[at] for at in kept), tuple(self.names[at] for at in kept))
 
     def count(self, rows: NDArray[Any]) -> int:
         """The number of people in these rows, which are given as a mask or as indices."""
@@ -65,6 +71,14 @@ class People:
             pairs = np.unique(codes.astype(np.int64) * len(persons) + persons)
             found = np.minimum(found, np.bincount(pairs // max(len(persons), 1), None, len(found)))
         return found
+
+    def sums(self, values: NDArray[np.float64]) -> list[NDArray[Any]]:
+        """For each column that tells, the sum of the (rows,) values of each person."""
+        return [np.bincount(persons, values) for persons in self._numbers]
+
+    def numbers(self, rows: int) -> NDArray[np.intp]:
+        """(rows,) each row's person from 0, by the column that gives the fewest."""
+        return min(self._numbers, key=lambda one: one.max(initial=0), default=np.arange(rows))
 
     def first_enough(self, rows: NDArray[np.intp]) -> NDArray[np.intp]:
         """The shortest beginning of these indices that has enough people; all if none has."""

@@ -57,6 +57,7 @@ class RowCounts(Record):
 
     Attributes:
         outside: by column, the used values outside the spec's range; None if they were not counted.
+        people: of the used rows, if some have several; the intervals are then cluster-robust.
     """
 
     used: Count
@@ -65,6 +66,7 @@ class RowCounts(Record):
     unlisted: dict[str, Count]
     one_class: Count
     outside: dict[str, Count] | None = None
+    people: Count | None = None
 
 
 class Fit(Record):
@@ -75,7 +77,8 @@ class Fit(Record):
         classes: none for a linear fit; the odds are those of the second.
         negative: as in `ClassLabel`.
         events: the used rows that have the second class.
-        freedom, r2: of a linear fit; with `by_site`, R² is that within the sites.
+        freedom: of the t intervals; None for Wald's.
+        r2: of a linear fit; with `by_site`, R² is that within the sites.
         covariance: of the terms' coefficients, in their order.
     """
 

@@ -89,14 +89,21 @@ def _notes(fit: Fit) -> Iterator[str]:
     how = f"adjusted for {' and for '.join(adjusted)}" if adjusted else "not adjusted"
     if not fit.by_site:
         how += "; differences between the sites are not taken into account"
+    if fit.rows.people:
+        yield (
+            f"The rows are of {fit.rows.people:,} people, so the standard errors are "
+            "cluster-robust, with each person as a cluster."
+        )
+    tests = "Wald's"
+    if fit.freedom is not None:
+        tests = f"from the t distribution with {fit.freedom:,} degrees of freedom"
     if not fit.classes:
         within = " within the sites" if fit.by_site else ""
         yield (
-            f"Least squares, {how}. Intervals and p-values are from the t distribution with "
-            f"{fit.freedom:,} degrees of freedom. R²{within} is {fit.r2:.3f}."
+            f"Least squares, {how}. Intervals and p-values are {tests}. R²{within} is {fit.r2:.3f}."
         )
         return
-    yield f"Logistic regression, {how}. Intervals and p-values are Wald's."
+    yield f"Logistic regression, {how}. Intervals and p-values are {tests}."
     fewer = min(fit.events or 0, fit.rows.used - (fit.events or 0))
     terms = sum(term.column is not None and not term.is_reference for term in fit.terms)
     if fewer < _EVENTS_PER_TERM * terms:

@@ -3,14 +3,19 @@
 With `by_site` each site has an intercept of its own. It eliminates that by centring its terms
 (a Schur complement), so that intercept is in no sum. Otherwise the common intercept is the last
 term.
+
+Rows of one person are not independent. `by_person` gives the covariance for that case: the sandwich
+of Liang and Zeger, "Longitudinal data analysis using generalized linear models" (1986).
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.errors import SumError
 from p2pfl.products.sums.rules.question import Summing, Values
@@ -54,8 +59,25 @@ class Problem:
         return self.rows - self.size - (self.sites if self.by_site else 0)
 
 
-def least_squares(problem: Problem) -> Summing[tuple[Values, Values, float]]:
-    """The coefficients, their covariance, and the share of the variance that is explained.
+class Solution(NamedTuple):
+    """A fit, in the scale of its `Problem`.
+
+    Attributes:
+        inverse: of the information; times `variance`, it is the covariance for independent rows.
+        errors, centre: this site's (n,) residuals, and what it subtracts from its terms.
+        explained: the share of the variance, in a linear fit.
+    """
+
+    coefficients: Values
+    inverse: Values
+    errors: Values
+    centre: Values
+    variance: float = 1.0
+    explained: float | None = None
+
+
+def least_squares(problem: Problem) -> Summing[Solution]:
+    """The coefficients with the smallest squared errors.
 
     Raises:
         SumError: terms depend on each other, or give the label exactly.
@@ -64,9 +86,8 @@ def least_squares(problem: Problem) -> Summing[tuple[Values, Values, float]]:
     if problem.by_site and len(y):
         y = y - y.mean()
     ones = np.ones(len(y))
-    gradient, information, squares = yield from _sums(
-        problem, y, ones, _centre(problem, ones), float(y @ y)
-    )
+    centre = _centre(problem, ones)
+    gradient, information, squares = yield from _sums(problem, y, ones, centre, float(y @ y))
     inverse = _inverse(problem, information)
     coefficients = inverse @ gradient
     residual = squares - float(coefficients @ gradient)
@@ -75,11 +96,13 @@ def least_squares(problem: Problem) -> Summing[tuple[Values, Values, float]]:
             "the label is constant or follows exactly from these columns, so there are no "
             "intervals; leave out the column that is computed from it"
         )
-    return coefficients, inverse * residual / problem.freedom, 1 - residual / squares
+    errors = y - _log_odds(problem, coefficients) + centre @ coefficients
+    variance = residual / problem.freedom
+    return Solution(coefficients, inverse, errors, centre, variance, 1 - residual / squares)
 
 
-def logistic(problem: Problem, secret: float) -> Summing[tuple[Values, Values]]:
-    """The coefficients with the largest likelihood, and their covariance.
+def logistic(problem: Problem, secret: float) -> Summing[Solution]:
+    """The coefficients with the largest likelihood.
 
     It starts near log odds of zero, where the curvature is largest. From the share of a rare event,
     the first step would overshoot for a strong risk factor.
@@ -119,12 +142,33 @@ def logistic(problem: Problem, secret: float) -> Summing[tuple[Values, Values]]:
             not problem.by_site or abs(weight - earlier_weight) < _WEIGHT_TOLERANCE * weight
         )
         if is_at_rest and np.abs(step).max() < _TOLERANCE:
-            return coefficients, covariance
+            return Solution(coefficients, covariance, errors, centre)
         earlier_weight = weight
     raise SumError(
         f"the fit has not converged in {STEPS_MAX} steps, most likely since some rows are "
         f"separated by {_leading(problem, step)}; leave out a column, or correct extreme values"
     )
+
+
+def by_person(
+    problem: Problem, solution: Solution, persons: NDArray[np.intp], people: int
+) -> Summing[Values]:
+    """The covariance of the coefficients, from how far each person moves them.
+
+    Args:
+        persons: (n,) whose this site's rows are, from 0.
+        people: of all sites.
+    """
+    gradients = np.zeros((persons.max(initial=0) + 1, problem.size))
+    for at, x in term_blocks(problem.columns, len(persons)):
+        x = x - solution.centre if problem.by_site else np.c_[x, np.ones(len(x))]
+        np.add.at(gradients, persons[at], x * solution.errors[at, None])
+    spread = gradients.T @ gradients
+    upper = np.triu_indices(problem.size)
+    unit = problem.rows * solution.variance  # so that the total is neither too large nor rounded
+    (total,) = yield from summed(spread[upper] / unit)
+    spread[upper] = spread.T[upper] = total * unit
+    return np.asarray(solution.inverse @ spread @ solution.inverse * people / (people - 1))
 
 
 def _sums(

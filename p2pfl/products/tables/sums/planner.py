@@ -6,6 +6,7 @@ depends on rows is decided later, from totals, and alike at every site.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -15,7 +16,15 @@ import numpy as np
 
 from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import SumError
-from p2pfl.products.sums.rules.question import Plan, Program, Question, Result, Roster, Summing
+from p2pfl.products.sums.rules.question import (
+    EDITION_OF_0_17,
+    Plan,
+    Program,
+    Question,
+    Result,
+    Roster,
+    Summing,
+)
 from p2pfl.products.tables.columns.table import Categories, Table, name_key
 from p2pfl.products.tables.kinds.protocol import ColumnSpec
 from p2pfl.products.tables.model import holdout
@@ -137,8 +146,15 @@ def _stats(arguments: Stats, site: Site, spec: Spec, roster: Roster, study: str)
         return Result(statistics_sheet(found).text(), found.model_dump(mode="json"))
 
     sites = list(roster.names.values())
-    program = partial(statistics.statistics, specs, columns, sites, unlabelled=table.unlabelled)
-    return _exact_plan(words, rows, program, result)
+    program = partial(
+        statistics.statistics,
+        specs,
+        columns,
+        sites,
+        unlabelled=table.unlabelled,
+        people=table.people,
+    )
+    return _exact_plan(words, table, rows, program, result)
 
 
 def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster, study: str) -> Plan:
@@ -171,7 +187,7 @@ def _regress(arguments: Regress, site: Site, spec: Spec, roster: Roster, study: 
 
     sites = list(roster.names.values())
     program = partial(regression, cases, spec, sites, by_site=arguments.by_site)
-    return _exact_plan(words(), rows, program, result)
+    return _exact_plan(words(), table, rows, program, result)
 
 
 def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str) -> Plan:
@@ -221,7 +237,7 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str)
 
     if arguments.epsilon is None:
         exact = partial(training.train, network, examples, roster, arguments.steps)
-        return _exact_plan(words(), rows, exact, result)
+        return _exact_plan(words(), examples.table, rows, exact, result)
     noise = Noise(arguments.epsilon, arguments.delta, arguments.steps)
     private = partial(training.train_privately, network, examples, roster, noise)
     return Plan(
@@ -235,12 +251,43 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str)
 
 def _exact_plan(
     words: Iterable[str],
+    table: Table,
     rows: dict[str, Hashes],
-    program: Callable[[], Summing[T]],
+    program: Callable[..., Summing[T]],
     result: Callable[[T], Result],
 ) -> Plan:
-    """The plan of a program whose first sum only counts."""
-    return Plan(tuple(words), rows, lambda: _finished(program(), result), counted=(_COUNT,))
+    """The plan of a program that takes an `edition`, and whose first sum only counts."""
+
+    def start_of_0_17() -> Program:
+        if table.people.ids:
+            raise SumError(
+                "a site runs p2pfl 0.17, with which totals could show one person who has many "
+                "rows; upgrade that site, and ask again"
+            )
+        return _finished(program(edition=EDITION_OF_0_17), result)
+
+    return Plan(
+        tuple(words),
+        rows,
+        lambda: _finished(program(), result),
+        start_of_0_17=start_of_0_17,
+        counted=(_COUNT,),
+        people=_people_counter(table),
+    )
+
+
+def _people_counter(table: Table) -> Callable[[Hashes], int]:
+    """See `Plan.people`; rows that the table lacks may be of as few people as could have them."""
+    if not table.people.ids:
+        return len
+    hashes = holdout.row_hashes(table, with_label=True)
+    most_rows = round(1 / table.people.shares(table.rows).min())
+
+    def count(rows: Hashes) -> int:
+        is_among = np.isin(hashes, rows)
+        return max(table.people.count(is_among), math.ceil(len(rows) / most_rows))
+
+    return count
 
 
 def _cautions(table: Table, spec: Spec, used: list[ColumnSpec]) -> Iterator[str]:

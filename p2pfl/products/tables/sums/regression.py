@@ -1,8 +1,8 @@
 """The program of `p2pfl regress`.
 
 Each sum shows more than the last, and is taken only if the last has passed its checks: the numbers
-of rows, those of the sites that have each level, the rows of each level, the means and the events
-of each level, and then the fit.
+of rows, those of the sites that have each level, the rows and people of each level, the means and
+the events of each level, and then the fit.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.errors import SumError
-from p2pfl.products.sums.rules.question import Summing, Values
+from p2pfl.products.sums.rules.question import EDITION, EDITION_OF_0_17, Summing, Values
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.sums import cautions, newton
 from p2pfl.products.tables.sums.fit import Fit, RowCounts, Term
@@ -24,7 +25,9 @@ from p2pfl.support.records import CELL_ROWS
 ROWS_PER_TERM_MIN = 3
 
 
-def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool) -> Summing[Fit]:
+def regression(
+    cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool, edition: int = EDITION
+) -> Summing[Fit]:
     """Fit the label of all sites' cases: by logistic regression if it has classes.
 
     Raises:
@@ -33,7 +36,8 @@ def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool)
     rows, sites_with_rows = yield from _count_rows(cases)
     outside = yield from _count_holders([cases.label, *cases.columns])
     rows = rows.model_copy(update={"outside": outside})
-    variables, counts = yield from _count_levels([cases.label, *cases.columns], rows.used)
+    people = cases.people if edition > EDITION_OF_0_17 else None
+    variables, counts = yield from _count_levels([cases.label, *cases.columns], rows.used, people)
     size = sum(column.width for column in variables[1:]) + (sites_with_rows if by_site else 1)
     if rows.used < ROWS_PER_TERM_MIN * size:
         raise SumError(
@@ -46,12 +50,19 @@ def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool)
     terms, to_own_units = _terms(problem, counts[1:], events[1:])
     if isinstance(label, Factor):
         secret = int(cases.hashes.sum()) / 2**64
-        coefficients, covariance = yield from newton.logistic(problem, secret)
-        explained = None
+        solution = yield from newton.logistic(problem, secret)
     else:
-        coefficients, covariance, explained = yield from newton.least_squares(problem)
+        solution = yield from newton.least_squares(problem)
         to_own_units *= label.scale.spread
-    coefficients = to_own_units @ coefficients
+    covariance = solution.inverse * solution.variance
+    freedom = None if spec.classes else problem.freedom
+    if people is not None:
+        persons = people.numbers(len(y))
+        (total,) = yield from summed(persons.max(initial=-1) + 1)
+        if (count := round(float(total))) < rows.used:
+            covariance = yield from newton.by_person(problem, solution, persons, count)
+            rows, freedom = rows.model_copy(update={"people": count}), count - 1
+    coefficients = to_own_units @ solution.coefficients
     if isinstance(label, Quantity) and not by_site:
         coefficients[-1] += label.scale.centre
     return Fit(
@@ -63,8 +74,8 @@ def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool)
         by_site=by_site,
         rows=rows,
         events=round(counts[0][1]) if spec.classes else None,
-        freedom=None if spec.classes else problem.freedom,
-        r2=explained,
+        freedom=freedom,
+        r2=solution.explained,
     ).with_terms(terms, coefficients, to_own_units @ covariance @ to_own_units.T)
 
 
@@ -72,7 +83,7 @@ def _count_rows(cases: Cases) -> Summing[tuple[RowCounts, int]]:
     """Those of all sites, and the number of sites that have any."""
     own = len(cases.hashes)
     totals = yield from summed(
-        [own >= CELL_ROWS, own > 0, own, cases.in_all, cases.one_class],
+        [cases.people.are_enough(np.arange(own)), own > 0, own, cases.in_all, cases.one_class],
         list(cases.missing.values()),
         list(cases.unlisted.values()),
     )
@@ -120,24 +131,37 @@ def _count_holders(variables: Sequence[Quantity | Factor]) -> Summing[dict[str, 
     return {one.name: round(rows) for one, rows in zip(variables, beyond, strict=True) if rows}
 
 
+def _people_of(variable: Quantity | Factor, people: People) -> list[int]:
+    """Those of each level; for a number, those who differ from each of its usual values."""
+    if isinstance(variable, Quantity):
+        return [people.count(variable.values != value) for value in variable.usual]
+    return list(people.counts(variable.codes, len(variable.levels)))
+
+
 def _count_levels(
-    variables: Sequence[Quantity | Factor], rows: int
+    variables: Sequence[Quantity | Factor], rows: int, people: People | None
 ) -> Summing[tuple[list[Quantity | Factor], list[Values]]]:
-    """The label and the columns without the levels that no site has, and the rows of the others."""
+    """The label and the columns without the levels that no site has, and the rows of the others.
+
+    Args:
+        people: whose this site's rows are; None if a site's release cannot sum people.
+    """
     is_far = [
         isinstance(one, Quantity) and one.scale.is_too_small_for(one.values) for one in variables
     ]
-    far, *totals = yield from summed(is_far, *(one.counts for one in variables))
+    own = [] if people is None else [_people_of(one, people) for one in variables]
+    far, *totals = yield from summed(is_far, *(one.counts for one in variables), *own)
+    totals, persons = totals[: len(variables)], totals[len(variables) :]
     kept: list[Quantity | Factor] = []
     counts = []
-    for variable, total, far_sites in zip(variables, totals, far, strict=True):
-        if far_sites:
+    for at, (variable, total) in enumerate(zip(variables, totals, strict=True)):
+        if far[at]:
             raise SumError(too_large(variable.name))
         if isinstance(variable, Quantity):
-            _check_flag(variable, rows - total)
+            _check_flag(variable, persons[at] if persons else rows - total)
             kept.append(variable)
         else:
-            _check_levels(variable, total, is_label=variable is variables[0])
+            _check_levels(variable, persons[at] if persons else total, is_label=at == 0)
             kept.append(variable.only(total > 0))
         counts.append(total[total > 0])
     return kept, counts
@@ -147,8 +171,8 @@ def _check_flag(column: Quantity, others: Values) -> None:
     for value, rows in zip(column.usual, others, strict=True):
         if 0 < rows < CELL_ROWS:
             raise SumError(
-                f"'{column.name}' is {value:g} in all but fewer than {CELL_ROWS} complete rows, "
-                "and the fit would show those; leave it out"
+                f"'{column.name}' is {value:g} in all but fewer than {CELL_ROWS} people's complete "
+                "rows, and the fit would show those; leave it out"
             )
 
 
@@ -157,8 +181,8 @@ def _check_levels(column: Factor, counts: Values, *, is_label: bool) -> None:
         if rows < CELL_ROWS and (rows or is_label):
             fix = "leave the column out, or merge levels in every site's table"
             raise SumError(
-                f"'{column.name}' is '{level}' in fewer than {CELL_ROWS} complete rows, and the "
-                f"fit would show those; {'more rows are needed' if is_label else fix}"
+                f"'{column.name}' is '{level}' in fewer than {CELL_ROWS} people's complete rows, "
+                f"and the fit would show those; {'more rows are needed' if is_label else fix}"
             )
     if np.count_nonzero(counts) < 2:
         raise SumError(f"'{column.name}' has the same value in all complete rows; leave it out")

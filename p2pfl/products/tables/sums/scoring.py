@@ -1,6 +1,6 @@
 """Scores a model on the held-out rows of all sites together, in one sum.
 
-Rows are counted in fixed bins of the prediction. The model's file gets groups of `CELL_ROWS` rows
+Rows are counted in fixed bins of the prediction. The model's file gets groups of `CELL_ROWS` people
 or more, in the form of one site's `Figures`. With noise there are only a few counts.
 """
 
@@ -12,6 +12,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from p2pfl.products.sums.rules.question import Noised, Summing, Values
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.model.figures.measuring import THRESHOLDS
 from p2pfl.products.tables.model.network import Targets
 from p2pfl.products.tables.spec.spec import NumberLabel, Spec
@@ -27,15 +28,23 @@ _PREDICTIONS = np.linspace(-3, 3, 61)
 _SIZES = 2 ** np.linspace(-6, 1.5, 31)
 _ERRORS = np.r_[-_SIZES[::-1], 0, _SIZES]
 """The edges of bins; those of a quantity are in its deviations."""
+_ENOUGH = CELL_ROWS - 0.01
+"""Shares of people are rounded in a sum."""
 _ERROR_CAP = 2.0
 _SIGNAL_MIN = 10
 """A noised score needs so many times more rows than their count has noise."""
 
 
-def exact_scores(spec: Spec, targets: Targets, predicted: Values, rows: int) -> Summing[Scores]:
-    """Score this site's part of so many rows; `predicted` is as `Network.predict` gives it."""
+def exact_scores(
+    spec: Spec, targets: Targets, predicted: Values, rows: int, people: People | None
+) -> Summing[Scores]:
+    """Score this site's part of so many rows; `predicted` is as `Network.predict` gives it.
+
+    Args:
+        people: whose that part is; None if a site's release cannot sum people.
+    """
     if isinstance(spec.label, NumberLabel):
-        return (yield from _of_quantity(spec.label, targets.astype(float), predicted, rows))
+        return (yield from _of_quantity(spec.label, targets.astype(float), predicted, rows, people))
     classes = len(spec.classes)
     answers = predicted.argmax(axis=1)
     is_right = answers == targets
@@ -46,18 +55,28 @@ def exact_scores(spec: Spec, targets: Targets, predicted: Values, rows: int) -> 
     log_odds = np.log(chances / (1 - chances)).clip(-records.LOG_ODDS_MAX, records.LOG_ODDS_MAX)
     hits = targets == 1 if classes == 2 else is_right
     own = _binned(chances, _PROBABILITIES, hits, chances, log_odds, log_odds**2 / rows)
-    right, bins, confusion = yield from summed(is_right.sum(), own, confusion)
+    persons: list[ArrayLike] = []
+    if people is not None:
+        by_class = people.counts(targets.astype(int), classes)[: len(confusion)]
+        persons = [_people(chances, _PROBABILITIES, people), by_class]
+    right, bins, confusion, *found = yield from summed(is_right.sum(), own, confusion, *persons)
     bins[:, -1] *= rows
-    sides = np.split(bins, [np.searchsorted(_PROBABILITIES, 0.5) + 1])
-    is_cut = classes == 2 and not any(0 < side[:, 0].sum() < CELL_ROWS for side in sides)
-    groups = [group for side in (sides if is_cut else [bins]) for group in _merged(side)]
+    sizes, class_sizes = found or (bins[:, 0], confusion.sum(axis=1))
+    half = int(np.searchsorted(_PROBABILITIES, 0.5)) + 1
+    sides = [slice(half), slice(half, None)]
+    is_cut = classes == 2 and not any(0 < sizes[side].sum() < _ENOUGH for side in sides)
+    groups = [
+        group
+        for side in (sides if is_cut else [slice(None)])
+        for group in _merged(bins[side], sizes[side])
+    ]
     figures = Figures(
         cells=tuple(map(_cell, groups)),
         is_cut_at_half=is_cut,
         confusion=tuple(
             Confusion(true, {at: round(count) for at, count in enumerate(counts) if count})
             for true, counts in enumerate(confusion)
-            if counts.sum() >= CELL_ROWS
+            if class_sizes[true] >= CELL_ROWS
         ),
     )
     second = bins[:, 1].sum() / rows
@@ -103,15 +122,20 @@ def noised_score(
 
 
 def _of_quantity(
-    label: NumberLabel, truth: Values, predicted: Values, rows: int
+    label: NumberLabel, truth: Values, predicted: Values, rows: int, people: People | None
 ) -> Summing[Scores]:
     predicted = (predicted - label.mean) / label.deviation
     errors = predicted - truth
-    means, bands, residuals = yield from summed(
+    persons = []
+    if people is not None:
+        persons = [_people(predicted, _PREDICTIONS, people), _people(errors, _ERRORS, people)]
+    means, bands, residuals, *sizes = yield from summed(
         np.array([np.abs(errors).sum(), errors @ errors, truth.sum(), truth @ truth]) / rows,
         _binned(predicted, _PREDICTIONS, predicted, truth),
         _binned(errors, _ERRORS, errors),
+        *persons,
     )
+    band_sizes, residual_sizes = sizes or (bands[:, 0], residuals[:, 0])
     absolute, squared, mean, square = means.tolist()
     unit = label.deviation
     found = Errors(
@@ -121,10 +145,11 @@ def _of_quantity(
         deviation=unit * math.sqrt(max(square - mean**2, 0)),
         bands=tuple(
             Band(round(group[0]), *(label.mean + unit * group[1:] / group[0]))
-            for group in _merged(bands)
+            for group in _merged(bands, band_sizes)
         ),
         residuals=tuple(
-            Residual(round(count), unit * total / count) for count, total in _merged(residuals)
+            Residual(round(count), unit * total / count)
+            for count, total in _merged(residuals, residual_sizes)
         ),
     )
     return Scores(rows=rows, figures=Figures(errors=found))
@@ -137,15 +162,20 @@ def _binned(values: Values, edges: Values, *weights: ArrayLike) -> Values:
     return np.stack(columns, axis=1).astype(float)
 
 
-def _merged(bins: Values) -> list[Values]:
-    """The sums of neighbouring bins, so that each has `CELL_ROWS` rows."""
+def _people(values: Values, edges: Values, people: People) -> Values:
+    """(bins,) the `People.shares` in each bin."""
+    return _binned(values, edges, people.shares(len(values)))[:, 1]
+
+
+def _merged(bins: Values, sizes: Values) -> list[Values]:
+    """The sums of neighbouring bins, so that the `sizes` of each add up to `CELL_ROWS`."""
     groups: list[Values] = []
-    rest = np.zeros(bins.shape[1])
-    for one in bins:
-        rest = rest + one
-        if rest[0] >= CELL_ROWS:
+    rest, size = np.zeros(bins.shape[1]), 0.0
+    for one, more in zip(bins, sizes, strict=True):
+        rest, size = rest + one, size + more
+        if size >= _ENOUGH:
             groups.append(rest)
-            rest = np.zeros(bins.shape[1])
+            rest, size = np.zeros(bins.shape[1]), 0.0
     if groups:
         groups[-1] = groups[-1] + rest
     return groups

@@ -14,7 +14,8 @@ from typing import Literal, Self
 import numpy as np
 from pydantic import model_validator
 
-from p2pfl.products.sums.rules.question import EDITION, SITES_MIN, Summing, Values
+from p2pfl.products.sums.rules.question import EDITION, EDITION_OF_0_17, SITES_MIN, Summing, Values
+from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Categories, Column, Dates, Numbers
 from p2pfl.products.tables.kinds.category import CategorySpec
 from p2pfl.products.tables.kinds.number import NumberSpec
@@ -44,6 +45,7 @@ class ColumnFigures(Record):
         outside: the values outside the spec's range.
         withheld: why it has no further figures.
         levels, others: the rows of each level of the spec, and of all other levels.
+        rare: the places of those that fewer than `CELL_ROWS` people have; `others` is the last.
         deviation: that of a sample, with n - 1.
         quartiles: each is rounded to a multiple of its step, or else of the histogram's width.
     """
@@ -56,6 +58,7 @@ class ColumnFigures(Record):
     withheld: str = ""
     levels: dict[str, Count] | None = None
     others: Count | None = None
+    rare: tuple[Count, ...] = ()
     mean: float | None = None
     deviation: float | None = None
     quartiles: tuple[float, float, float] | None = None
@@ -102,11 +105,14 @@ def statistics(
     sites: Sequence[str],
     *,
     unlabelled: int = 0,
+    people: People = EACH_ROW,
+    edition: int = EDITION,
 ) -> Summing[Statistics]:
     """The figures of these columns, the first of which is the label.
 
     Args:
         unlabelled: this site's rows without a label, which are in none of the columns.
+        people: whose the rows of the columns are.
 
     Raises:
         SumError: too few sites have enough rows.
@@ -120,7 +126,8 @@ def statistics(
     is_far = [
         at in numbers and numbers[at][0].is_too_small_for(numbers[at][1]) for at in range(len(own))
     ]
-    enough, known, far = yield from summed(own >= CELL_ROWS, own, is_far)
+    is_enough = [people.are_enough(~column.is_missing) for column in columns]
+    enough, known, far = yield from summed(is_enough, own, is_far)
     require_sites(enough[0], "rows", "more sites need more rows")
     rows = round(known[0])
     found = [
@@ -140,10 +147,13 @@ def statistics(
         column = columns[at]
         if isinstance(column, Categories) and not found[at].withheld:
             parts[at] = _level_counts(spec, column)
+            if edition > EDITION_OF_0_17:
+                parts[at] = np.r_[parts[at], people.counts(spec.binned(column), spec.bins)[:-1]]
     for at, total in (yield from _summed_by_column(parts)).items():
         if isinstance(spec := specs[at], CategorySpec):
-            summary = spec.summary_of([*map(round, total)])
-            found[at] = _with(found[at], levels=summary.levels, others=summary.others)
+            summary = spec.summary_of([*map(round, total[: spec.bins])])
+            rare = [place for place, n in enumerate(total[spec.bins :]) if 0 < n < CELL_ROWS]
+            found[at] = _with(found[at], levels=summary.levels, others=summary.others, rare=rare)
         else:
             numbers[at] = numbers[at][0].refined(total, known[at]), numbers[at][1]
     parts = {at: _binned(*one) for at, one in numbers.items()}
@@ -154,7 +164,7 @@ def statistics(
     for at, three in (yield from quartiles(histograms, values)).items():
         figures, steps = zip(*three, strict=True)
         found[at] = _with(found[at], quartiles=figures, quartile_steps=steps)
-    return Statistics(edition=EDITION, sites=tuple(sites), rows=rows, columns=tuple(found))
+    return Statistics(edition=edition, sites=tuple(sites), rows=rows, columns=tuple(found))
 
 
 def _with_cautions(

@@ -43,9 +43,11 @@ def _levels(column: ColumnFigures) -> Iterator[list[str]]:
     named = [(f"{column.name} = {level}", rows) for level, rows in (column.levels or {}).items()]
     if column.others:
         named.append((f"{column.name}, other levels", column.others))
-    for name, rows in named:
+    for at, (name, rows) in enumerate(named):
         if 0 < rows < CELL_ROWS:
             yield [name, f"<{CELL_ROWS}"]
+        elif at in column.rare:
+            yield [name, f"<{CELL_ROWS} people"]
         else:
             yield [name, str(rows), f"{rows / column.values:.1%}"]
 

@@ -12,6 +12,7 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import SumError
 from p2pfl.products.sums.rules.question import Values
+from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.columns.table import Categories, Column, Dates, Numbers, Table
 from p2pfl.products.tables.kinds.category import CategorySpec
 from p2pfl.products.tables.kinds.number import NumberSpec
@@ -100,6 +101,7 @@ class Cases:
         missing, unlisted: by column, the table's rows without a value, and those with a level that
             the spec lacks.
         one_class: complete rows that a site's own intercept explains fully.
+        people: whose the used rows are.
     """
 
     hashes: holdout.Hashes
@@ -109,6 +111,7 @@ class Cases:
     missing: Mapping[str, int]
     unlisted: Mapping[str, int]
     one_class: int
+    people: People
 
 
 def check_terms(spec: Spec, columns: Sequence[ColumnSpec]) -> None:
@@ -160,7 +163,8 @@ def complete_cases(
         label = replace(label, codes=used)
     variables = [_variable(one, column.take(used)) for one, column in needed[: len(columns)]]
     hashes = holdout.row_hashes(table, with_label=True)[used]
-    return Cases(hashes, variables, label, table.rows, missing, unlisted, one_class)
+    people = table.people.take(used)
+    return Cases(hashes, variables, label, table.rows, missing, unlisted, one_class, people)
 
 
 def column_of(table: Table, key: str, spec: ColumnSpec) -> Column:

@@ -38,7 +38,7 @@ def require_room(values: int, what: str, fix: str) -> None:
 
 
 def require_sites(sites: float, rows: str, fix: str) -> None:
-    """Raises `SumError` unless enough sites have `CELL_ROWS` such rows to hide each other."""
+    """Raises `SumError` unless enough sites have such rows of `CELL_ROWS` people."""
     if sites < SITES_MIN:
         raise SumError(
             f"{few_sites(sites, rows)}, so totals would show a single site's figures; {fix}"
@@ -46,9 +46,9 @@ def require_sites(sites: float, rows: str, fix: str) -> None:
 
 
 def few_sites(sites: float, rows: str) -> str:
-    """As in `only 1 site has 10 complete rows or more`."""
+    """As in `only 1 site has complete rows of 10 people or more`."""
     who = {0: "no site has", 1: "only 1 site has"}.get(round(sites), f"only {sites:.0f} sites have")
-    return f"{who} {CELL_ROWS} {rows} or more"
+    return f"{who} {rows} of {CELL_ROWS} people or more"
 
 
 @dataclass(frozen=True)

@@ -116,7 +116,7 @@ class Training(Record):
         """For a model without scores."""
         if self.privacy:
             return "the sites hold out too few rows to score it through the noise"
-        return f"fewer than 3 sites hold out {CELL_ROWS} rows"
+        return f"fewer than 3 sites hold out {CELL_ROWS} people"
 
 
 def covering_id(training_json: str) -> str:

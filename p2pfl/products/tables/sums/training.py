@@ -18,7 +18,7 @@ from p2pfl.core.privacy.privacy import epsilon, round_up
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import SumError
 from p2pfl.product_loader import SUMS_FACT
-from p2pfl.products.sums.rules.question import SITES_MIN, Roster, Summing
+from p2pfl.products.sums.rules.question import EDITION, EDITION_OF_0_17, SITES_MIN, Roster, Summing
 from p2pfl.products.tables.columns.table import Numbers, Table
 from p2pfl.products.tables.model import holdout, split
 from p2pfl.products.tables.model.encoding import Encoder
@@ -32,7 +32,6 @@ from p2pfl.products.tables.sums.totals import Scale, require_room, require_sites
 from p2pfl.products.tables.sums.trained import ID_DIGITS, Privacy, Training, covering_id
 from p2pfl.storage import privacy_mark
 from p2pfl.storage.provenance_text import MODEL_ID
-from p2pfl.support.records import CELL_ROWS
 
 EXACT_STEPS = 100
 PRIVATE_STEPS = 30
@@ -96,7 +95,9 @@ def examples_of(site: Site, spec: Spec, *, is_private: bool) -> Examples:
     return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
 
 
-def train(network: Network, examples: Examples, roster: Roster, steps: int) -> Summing[Trained]:
+def train(
+    network: Network, examples: Examples, roster: Roster, steps: int, *, edition: int = EDITION
+) -> Summing[Trained]:
     """Without noise.
 
     Raises:
@@ -105,7 +106,8 @@ def train(network: Network, examples: Examples, roster: Roster, steps: int) -> S
     spec = network.spec
     own = np.array([len(examples.train), len(examples.held_out)])
     is_far = not spec.classes and Scale(0, 1).is_too_small_for(examples.targets.astype(float))
-    sites, far = yield from summed(own >= CELL_ROWS, is_far)
+    is_enough = [*map(examples.table.people.are_enough, (examples.train, examples.held_out))]
+    sites, far = yield from summed(is_enough, is_far)
     require_sites(sites[0], "training rows", "add rows, or start the nodes with a lower --holdout")
     if far:
         raise SumError(too_large(spec.label.name))
@@ -115,7 +117,8 @@ def train(network: Network, examples: Examples, roster: Roster, steps: int) -> S
     scores = None
     if is_scored:
         tested = _tested(network, descent, examples)
-        scores = yield from exact_scores(spec, *tested, round(held_out))
+        people = examples.tested if edition > EDITION_OF_0_17 else None
+        scores = yield from exact_scores(spec, *tested, round(held_out), people)
     return _trained(network, descent, roster, scores=scores)
 
 

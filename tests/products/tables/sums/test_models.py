@@ -86,7 +86,7 @@ def test_the_report_speaks_of_all_sites_together_and_of_nothing_that_gossip_does
 
 def test_a_model_without_scores_or_with_too_much_noise_says_so():
     _, text = text_of(model_of(Train(steps=2), sites(tables(), holdout=0)))
-    assert "That is not known: fewer than 3 sites hold out 10 rows." in text
+    assert "That is not known: fewer than 3 sites hold out 10 people." in text
     assert "Training was cut short" in text
     _, text = text_of(model_of(Train(steps=2, epsilon=0.1), sites(tables((20, 20, 20)))))
     assert "Too few records" in text

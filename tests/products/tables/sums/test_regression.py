@@ -152,7 +152,11 @@ def test_by_site_leaves_out_a_site_with_one_class():
 @pytest.mark.parametrize(
     ("value", "sentence", "sums"),
     [
-        (lambda at, row: row["age"] if at < 2 else "", "only 2 sites have 10 complete rows", 1),
+        (
+            lambda at, row: row["age"] if at < 2 else "",
+            "only 2 sites have complete rows of 10 people",
+            1,
+        ),
         (lambda at, row: 1e9 if at == 1 else 1.5, "'extra' has values far outside the spec's", 3),
         (lambda at, row: 1e99, "'extra' has values far outside the spec's", 3),
         (lambda at, row: int(row["age"] > 79.5), "'extra' is 0 in all but fewer than 10", 3),
@@ -193,7 +197,7 @@ def test_a_label_that_follows_from_a_column_has_no_intervals():
 @pytest.mark.parametrize(
     ("count", "sentence", "sums"),
     [
-        (9, "'pain' is 'unbearable' in fewer than 10 complete rows", 3),
+        (9, "'pain' is 'unbearable' in fewer than 10 people's complete rows", 3),
         (10, "'state' is 'ill' in all complete rows in which 'pain' is 'unbearable'", 4),
     ],
 )

@@ -66,7 +66,10 @@ def test_a_column_of_two_sites_enters_no_sum_but_that_of_counts():
     def totals(shift):
         members = with_extra(lambda at, row: row["age"] + shift if at < 2 else "", range=[0, 100])
         outcome = answer(Stats(), members)
-        assert "No figures of extra: only 2 sites have 10 values or more." in outcome.result.text
+        assert (
+            "No figures of extra: only 2 sites have values of 10 people or more."
+            in outcome.result.text
+        )
         return np.concatenate(outcome.totals)
 
     assert np.array_equal(totals(0), totals(7))
@@ -87,7 +90,7 @@ def test_a_rare_level_is_printed_without_its_count():
 
 def test_two_sites_with_rows_get_no_statistics():
     text, sums = refusal(Stats(), sites(tables((50, 50, 9))))
-    assert (text.split(",")[0], sums) == ("only 2 sites have 10 rows or more", 1)
+    assert (text.split(",")[0], sums) == ("only 2 sites have rows of 10 people or more", 1)
 
 
 def test_the_plan_has_the_rows_of_each_column():

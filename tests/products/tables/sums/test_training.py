@@ -87,10 +87,10 @@ def test_the_score_is_that_of_all_held_out_rows(label):
 
 def test_few_sites_get_no_score_and_no_model():
     result = answer(Train(steps=3), sites(tables((200, 200, 15)))).result
-    assert "It has no score: fewer than 3 sites hold out 10 rows." in result.text
+    assert "It has no score: fewer than 3 sites hold out 10 people." in result.text
     assert "still improving" in result.text
     text, sums = refusal(Train(steps=3), sites(tables((200, 200, 9))))
-    assert (text.split(",")[0], sums) == ("only 2 sites have 10 training rows or more", 1)
+    assert (text.split(",")[0], sums) == ("only 2 sites have training rows of 10 people or more", 1)
 
 
 def test_a_huge_label_is_refused():
