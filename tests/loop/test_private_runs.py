@@ -313,7 +313,7 @@ def test_noise_from_any_seed_gets_a_warning(seed, secure_mode, caplog):
 @pytest.mark.each_choice
 @pytest.mark.parametrize("kind", ["own", "hooks"])
 @pytest.mark.parametrize("listed", [[], list("0123456789")])
-def test_unlisted_classes_stay_here_and_are_warned_of(kind, listed, tmp_path, monkeypatch, caplog):
+def test_unlisted_classes_stay_here_and_stop_a_run(kind, listed, tmp_path, monkeypatch):
     rows, sent, receive, plain_join = torch.utils.data.TensorDataset, [], Network._receive, join
 
     def tap(network, packet, source):
@@ -326,6 +326,15 @@ def test_unlisted_classes_stay_here_and_are_warned_of(kind, listed, tmp_path, mo
     monkeypatch.setattr(Network, "_receive", tap)
     monkeypatch.setattr(rows, "classes", ["healthy", "measles"], raising=False)
     monkeypatch.setitem(globals(), "join", join_with_classes)
-    Loops().together(a=Member("a", kind, tmp_path), b=Member("b", kind, tmp_path))
-    assert caplog.text.count("does not send its classes (healthy, measles)") == (0 if listed else 2)
-    assert sent and "measles" not in "".join(sent)
+    members = {name: Member(name, kind, tmp_path) for name in "ab"}
+
+    def refused():
+        with pytest.raises(ConfigError, match=r"does not send its classes.*classes=\["):
+            members["a"]()
+
+    if listed:
+        Loops().together(**members)
+        assert sent
+    else:
+        Loops().together(a=refused)
+    assert "measles" not in "".join(sent)

@@ -15,6 +15,7 @@ from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
+from p2pfl.node.peers.peer_settings import unlisted_classes
 from p2pfl.updates.rules.plan.seats import MEMBERS_MAX
 from p2pfl.updates.run import PlannedRun
 
@@ -41,6 +42,8 @@ def begin_run(
     stop = thread.until.model_copy(update={"members": int(wait_for or 1), "minutes": None})
     rows = learner.samples or rows_of(loader)
     learner.compare_classes(classes_of(loader))
+    if (why := unlisted_classes(learner)) and (stop.members > 1 or not node.state.age):
+        raise ConfigError(f"swarm.{unit}: {why}")
 
     async def begin() -> PlannedRun:
         learner.plan, learner.samples = plan, rows

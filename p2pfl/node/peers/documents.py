@@ -162,6 +162,11 @@ class DocumentGossip:
         """Whether every member that this node has met was seen to hold what it holds."""
         return not self._lagging()
 
+    @property
+    def synced(self) -> set[str]:
+        """The peers that were seen, at some time, to hold what this node held."""
+        return set(self._equal_at)
+
     def _lagging(self) -> set[str]:
         return set(self.members.verified()) - self._equal() - {self.me}
 

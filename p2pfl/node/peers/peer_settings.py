@@ -3,13 +3,13 @@
 Settings ride on exchanges and probes to a peer that has been heard, and on a probe's answer, for
 a peer behind a NAT. A peer whose settings differ stays a member, but no weights go to it or from
 it. A member without data has the settings of those that train, so that differing models do not mix
-through it either.
+through it either. A private member that withholds its classes mixes with nobody.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
 from p2pfl.core.limits import put_bounded
@@ -26,6 +26,24 @@ from p2pfl.support.text import printable
 log = logging.getLogger(__name__)
 
 EXTENSION = "settings"
+_UNLISTED_CLASSES = Verdict(
+    may_mix=False,
+    text="this private member does not send its classes, since they may come from its records, "
+    "and a member that numbers them differently would spoil the model; list them in one order at "
+    "every member, as classes=[...] in join or in the task file",
+)
+_NO_OBJECTION = Verdict()
+
+
+def unlisted_classes(learner: Learner) -> str:
+    """Say why a private learner can mix with nobody; empty if it can.
+
+    Peers see the effect, so this depends on whether it has names of classes, and not on which.
+    """
+    if not (learner.budget or learner.has_own_noise) or "classes" in learner.layout.facts:
+        return ""
+    has_names = any(one.kind is Kind.NAMES for one in learner.settings.items)
+    return _UNLISTED_CLASSES.text if has_names else ""
 
 
 @dataclass(slots=True)
@@ -48,6 +66,9 @@ class PeerSettings:
         table: tells who is a member.
         recorder: gets each difference once.
         limit: how many peers are remembered.
+
+    Attributes:
+        objection: the verdict on a peer by what is known beside settings, such as its statistics.
     """
 
     def __init__(self, learner: Learner, table: PeerTable, recorder: Recorder, limit: int) -> None:
@@ -57,6 +78,7 @@ class PeerSettings:
         self._recorder = recorder
         self._limit = limit
         self._has_told = self._has_warned_of_names = False
+        self.objection: Callable[[str], Verdict] | None = None
         self._peers: dict[str, _Peer] = {}
         self._reported: dict[str, str] = {}
 
@@ -82,8 +104,9 @@ class PeerSettings:
 
     def on_packet(self, packet: Packet) -> None:
         """Note the sender's settings; without any, the last ones hold until it restarts."""
-        if self._learner.budget or self._learner.has_own_noise:
-            self._warn_of_withheld_names()
+        if not self._has_warned_of_names and unlisted_classes(self._learner):
+            self._has_warned_of_names = True
+            log.warning("nothing is mixed: %s", _UNLISTED_CLASSES.text)
         known = self._peers.get(packet.sender)
         if known is not None and known.incarnation != packet.incarnation:
             del self._peers[packet.sender]
@@ -96,20 +119,14 @@ class PeerSettings:
         elif self.differs(packet.sender):
             self._adopt(packet.sender)
 
-    def _warn_of_withheld_names(self) -> None:
-        """Say once that nobody compares a private member's labels, unless they are stated."""
-        learner = self._learner
-        if self._has_warned_of_names or "classes" in learner.layout.facts:
-            return
-        if names := [one.text for one in learner.settings.items if one.kind is Kind.NAMES]:
-            self._has_warned_of_names = True
-            log.warning(
-                "this private member does not send its classes (%s), since they may come from its "
-                "records, so it also trains with members that number theirs differently, which "
-                "spoils the model; have them compared by listing them in this order at each "
-                "member, as classes=[...] in join or in the task file",
-                printable(names[0]),
-            )
+    def _objection_to(self, peer: str) -> Verdict:
+        if unlisted_classes(self._learner):
+            return _UNLISTED_CLASSES
+        return _NO_OBJECTION if self.objection is None else self.objection(peer)
+
+    def _objections(self, members: Iterable[str]) -> list[str]:
+        texts = filter(None, (self._objection_to(one).text for one in members))
+        return [f"a member does not mix with us: {text}" for text in texts][:1]
 
     def _note(self, packet: Packet, encoded: bytes) -> None:
         try:
@@ -143,21 +160,32 @@ class PeerSettings:
 
     def differs(self, peer: str) -> bool:
         """Whether this peer's weights mean something else than ours, or may do so."""
+        if not self._objection_to(peer).may_mix:
+            return True
         return peer in self._peers and not self._verdict(peer).may_mix
 
     def agreeing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """These peers without those that differ."""
-        return tuple(peer for peer in peers if not self.differs(peer)) if self._peers else peers
+        if not (self._peers or self.objection or unlisted_classes(self._learner)):
+            return peers
+        return tuple(peer for peer in peers if not self.differs(peer))
 
     def warnings(self, members: Iterable[str]) -> list[str]:
         """The first difference to one of these members, as a sentence; those that matter first."""
+        members = tuple(members)
+        if objections := self._objections(members):
+            return objections
         differing = [one for one in members if one in self._peers and self._verdict(one).text]
         differing.sort(key=self.differs, reverse=True)
         return [self._sentence(self._peers[one]) for one in differing[:1]]
 
     def obstacle(self, members: Iterable[str]) -> str:
         """Say what keeps one of these members apart, also if training might yet remove it."""
-        for peer in (self._peers[one] for one in members if self.differs(one)):
+        members = tuple(members)
+        if objections := self._objections(members):
+            return objections[0]
+        known = (one for one in members if one in self._peers)
+        for peer in (self._peers[one] for one in known if not self._verdict(one).may_mix):
             both = (replace(one, is_trained=True) for one in (self._ours(), peer.settings))
             return self._sentence(replace(peer, verdict=compare(*both)))
         return ""

@@ -24,6 +24,7 @@ from p2pfl.products.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.products.tables.analytics.checks import find_warnings
 from p2pfl.products.tables.analytics.classes import differing_classes
 from p2pfl.products.tables.analytics.comparison import Predictions, compare, verdict, verdict_text
+from p2pfl.products.tables.analytics.contradictions import Contradictions
 from p2pfl.products.tables.analytics.drift import DriftWatch
 from p2pfl.products.tables.analytics.findings import Findings, Noised, Profile
 from p2pfl.products.tables.analytics.label_profile import label_profile
@@ -75,6 +76,7 @@ class Analyst:
         self._doubted: set[str] = set()
         self._examined: Summary | None = None
         self._reader = SiteReader()
+        self._contradictions = Contradictions(waits=True)
         self._warned: set[tuple[str, str]] = set()
         self._news: dict[str, str] = {}
         self._told: dict[str, str] = {}
@@ -129,6 +131,11 @@ class Analyst:
         """Sentences on the columns that any site of the swarm leaves out."""
         return self._left_out
 
+    def guard(self, node: Node) -> None:
+        """Keep a node from mixing with sites whose label contradicts; before it runs."""
+        if self._config.fault_model == "crash":  # else a liar could cut an honest site off
+            node.rpc.settings.objection = self._contradictions.objection(node.id, node.clock)
+
     async def run(self, node: Node, state_dir: Path) -> None:
         """Work for one node until cancelled."""
         learner = self._task.latest
@@ -147,10 +154,10 @@ class Analyst:
         examples = None
         saved = None
         while True:
-            node.documents.store.publish(FINDINGS, self.published().pack(), node.clock())
-            if learner.examples is not examples:
+            if learner.examples is not examples:  # first, since peers wait for the profile
                 examples = learner.examples
                 self._update(profile=await asyncio.to_thread(self._examine, learner, drift))
+            node.documents.store.publish(FINDINGS, self.published().pack(), node.clock())
             self._update(drifts=drift.drifts(time.time()))
             if self._own != saved:
                 saved = self._own
@@ -174,9 +181,11 @@ class Analyst:
         reviewed = None
         while True:
             await asyncio.sleep(_POLL_S)
-            if reviewed != (store.changes, self._own):
-                reviewed = store.changes, self._own
-                took_s = await asyncio.to_thread(self._review, node.id, node.documents_of_run())
+            synced = node.documents.synced
+            if reviewed != (store.changes, self._own, synced):
+                reviewed = store.changes, self._own, synced
+                documents = node.documents_of_run()
+                took_s = await asyncio.to_thread(self._review, node.id, documents, synced)
                 await asyncio.sleep(_PAUSE_PER_REVIEW * took_s)
 
     def _update(self, **findings: object) -> None:
@@ -240,10 +249,14 @@ class Analyst:
                 self._alone.train(_BLOCK_STEPS)
             return self._alone
 
-    def _review(self, me: str, documents: list[Document]) -> float:
+    def _review(self, me: str, documents: list[Document], synced: set[str]) -> float:
         """Warn of the mistakes that concern this site and rank all; return the CPU seconds."""
         began = time.thread_time()
-        sites = with_own(self._reader.read(documents), me, self._own)
+        published = self._reader.read(documents)
+        sites = with_own(published, me, self._own)
+        # peers see with whom a site mixes, so with privacy its own rows must not decide that
+        if self._config.fault_model == "crash":
+            self._contradictions.review(published if self._config.privacy.is_on else sites, synced)
         name = next((site.name for site in sites if site.node == me), "")
         warnings = find_warnings(sites)
         self._warnings = [warning.text for warning in warnings if warning.site == name]

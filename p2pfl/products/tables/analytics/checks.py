@@ -7,7 +7,7 @@ for these checks.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from statistics import median
 
 from p2pfl.products.tables.analytics.classes import classes_by_site, is_other_coding
@@ -61,7 +61,7 @@ class DataWarning(Record):
 def find_warnings(sites: Sequence[KnownSite]) -> list[DataWarning]:
     """All warnings, those about labels first."""
     together = [site for site in sites if not site.apart]
-    found = [*_apart(sites), *_label_codings(together), *_inverted_labels(together)]
+    found = [*_apart(sites), *label_codings(together), *inverted_labels(together)]
     found += _doubtful_guesses(together)
     exact = [site for site in together if site.is_exact]
     labels = {next(iter(site.columns)) for site in exact}
@@ -95,15 +95,21 @@ def _apart(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
             yield DataWarning(kind="apart", site=site.name, column="", text=text, fix=fix)
 
 
-def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
-    """Sites that seem to write the classes of most sites in another way."""
+def label_codings(
+    sites: Sequence[KnownSite], counts: Callable[[str, frozenset[str]], bool] = lambda *_: True
+) -> Iterator[DataWarning]:
+    """Sites that seem to write the classes of most sites in another way.
+
+    Args:
+        counts: whether the difference of the site with this name from the usual classes does.
+    """
     labels = {site.name: site.summary.label for site in sites if site.summary}
     classes = classes_by_site(sites)
     codings = list(classes.values())
     usual = max(codings, key=lambda one: (codings.count(one), len(one)), default=frozenset[str]())
     others = _listed(site for site, own in classes.items() if own == usual)
     for site, own in classes.items():
-        if not is_other_coding(own, usual, codings):
+        if not (is_other_coding(own, usual, codings) and counts(site, usual)):
             continue
         smaller, larger = sorted([own, usual], key=len)
         here = f"is coded {_levels(own)}"
@@ -128,14 +134,20 @@ def _label_codings(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
         yield DataWarning(kind="label-coding", site=site, column=name, text=text, fix=fix)
 
 
-def _inverted_labels(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
-    """Sites whose label goes against that of most other sites."""
+def inverted_labels(
+    sites: Sequence[KnownSite], counts: Callable[[KnownSite, KnownSite], bool] = lambda *_: True
+) -> Iterator[DataWarning]:
+    """Sites whose label goes against that of most other sites.
+
+    Args:
+        counts: whether the opposition of two sites does.
+    """
     profiled = [site for site in sites if site.findings.profile and site.summary]
     for site in profiled:
         assert site.summary is not None
         opposed = {}
         for other in profiled:
-            if found := opposition(_label_of(site), _label_of(other)):
+            if (found := opposition(label_of(site), label_of(other))) and counts(site, other):
                 opposed[other.name] = found
         if 2 * len(opposed) < len(profiled):
             continue
@@ -149,13 +161,14 @@ def _inverted_labels(sites: Sequence[KnownSite]) -> Iterator[DataWarning]:
             f"with {_quoted(sign.term)} {sign.here:+.2f}, there {sign.there:+.2f})"
         )
         fix = (
-            "Check what its values mean at each site and correct the file that is wrong; "
-            "until then it harms everybody's model."
+            "Check what its values mean at each site and correct the file that is wrong; if both "
+            "are right, --ignore the columns that mean different things."
         )
         yield DataWarning(kind="label-inverted", site=site.name, column=name, text=text, fix=fix)
 
 
-def _label_of(site: KnownSite) -> SiteLabel:
+def label_of(site: KnownSite) -> SiteLabel:
+    """What a site has published of its label."""
     label = site.summary.label if site.summary else None
     classes = label.levels if isinstance(label, CategorySummary) else {}
     return SiteLabel(site.findings.profile, site.rows, classes)

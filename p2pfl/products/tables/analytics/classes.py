@@ -17,6 +17,7 @@ from p2pfl.products.tables.kinds.category import CategorySummary, number_of
 _SIMILAR = 0.8
 _COMPARED_MAX = 50
 """The spellings of more classes are not compared, since every pair would have to be."""
+_YES_OR_NO = ({"0", "1"}, {"no", "yes"}, {"n", "y"}, {"false", "true"})
 
 
 def classes_by_site(sites: Iterable[KnownSite]) -> dict[str, frozenset[str]]:
@@ -44,6 +45,13 @@ def is_other_coding(
     if len(own) != len(usual) or len(own) == 1 or len(set(all_sites)) > 2:
         return False
     return len(own) == 2 or len(all_sites) > 2 or _is_shifted(own, usual)
+
+
+def is_same_question(own: frozenset[str], usual: frozenset[str]) -> bool:
+    """Whether two pairs of classes must be two spellings of one, as 0, 1 and no, yes are."""
+    if not (len(own) == len(usual) == 2 and own.isdisjoint(usual)) or _are_numbers(own | usual):
+        return False
+    return own in _YES_OR_NO or usual in _YES_OR_NO
 
 
 def differing_classes(sites: Iterable[KnownSite]) -> str:

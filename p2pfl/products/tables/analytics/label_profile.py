@@ -32,6 +32,8 @@ _ALIKE = 0.6
 """The cosine of two lists of correlations from which on they say the same."""
 _SIGNIFICANT = 3.0
 """A correlation times the root of its rows; chance exceeds it in 3 of 1,000 cases."""
+_BEND = 2.0
+"""A shift by one deviation changes the correlation of x with its square, or its size, by less."""
 
 
 class Opposition(NamedTuple):
@@ -119,6 +121,25 @@ def opposition(ours: SiteLabel, theirs: SiteLabel) -> Opposition | None:
     return None
 
 
+def is_beyond_a_shift(ours: SiteLabel, theirs: SiteLabel, shifts: Mapping[str, float]) -> bool:
+    """Whether some term opposes more than different cases at two sites could make it.
+
+    If a risk is high for the young and for the old, it falls with age at one site and rises at
+    another, and both are right.
+
+    Args:
+        shifts: by term, how many deviations lie between the means of the sites.
+    """
+    for name, here in ours.profile.items():
+        there = theirs.profile.get(name, {})
+        for term in here.keys() & there.keys():
+            least = min(abs(here[term]) * ours.rows**0.5, abs(there[term]) * theirs.rows**0.5)
+            is_opposed = here[term] * there[term] < 0 and least >= _SIGNIFICANT
+            if is_opposed and abs(here[term] - there[term]) > _BEND * shifts.get(term, 0.0):
+                return True
+    return False
+
+
 def _have_changed_places(first: str, second: str, ours: SiteLabel, theirs: SiteLabel) -> bool:
     """Whether two classes differ from each other in opposite ways at two sites."""
     return _cosine(ours.contrast(first, second), theirs.contrast(first, second)) < 0
@@ -138,7 +159,11 @@ def _terms(table: Table, rows: NDArray[np.intp]) -> Iterator[tuple[str, NDArray[
 
 
 def _correlation(x: NDArray[np.float64], y: NDArray[np.float64], people: People) -> float:
-    """Pearson's, to two digits; 0 unless `CELL_ROWS` people lie on each side of both means."""
+    """Pearson's, to two digits; 0 unless `CELL_ROWS` people lie on each side of both means.
+
+    Others judge it by the number of rows. So where rows repeat people, it is also 0 unless it is
+    significant by the sums of each person (a cluster-robust test).
+    """
     if len(x) < 2 * CELL_ROWS:
         return 0.0
     x = x - x.mean()
@@ -147,6 +172,8 @@ def _correlation(x: NDArray[np.float64], y: NDArray[np.float64], people: People)
         return 0.0
     x /= np.abs(x).max()
     y /= np.abs(y).max()
+    if any(abs(x @ y) < _SIGNIFICANT * np.linalg.norm(sums) for sums in people.sums(x * y)):
+        return 0.0
     return round(float(x @ y) / math.sqrt((x @ x) * (y @ y)), 2)
 
 

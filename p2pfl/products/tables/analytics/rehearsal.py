@@ -17,6 +17,7 @@ from p2pfl.products.tables.spec.agreement import conflict
 from p2pfl.products.tables.spec.fitting import fit_spec
 from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.task.second_look import SecondLook
+from p2pfl.products.tables.task.task import why_unscaled
 
 
 def fit_and_check(sites: Mapping[str, Site]) -> tuple[Spec, list[str]]:
@@ -26,8 +27,10 @@ def fit_and_check(sites: Mapping[str, Site]) -> tuple[Spec, list[str]]:
         sites: by the name of their file.
 
     Raises:
-        ConfigError: one does not go with the first.
+        ConfigError: one does not go with the first, or none has enough people for a spec.
     """
+    if all(unscaled := [why_unscaled(site.table) for site in sites.values()]):
+        raise ConfigError(f"{unscaled[0]}. Write the spec by hand, with a range for each")
     first_guesses = [site.summary for site in sites.values()]
     for site in sites.values():
         SecondLook(site).take(first_guesses)

@@ -63,6 +63,7 @@ class TableRole(Role):
     def services(self, node: Node, path: Path) -> dict[str, Job]:
         """Return the job that scores the model and compares this site with the others."""
         self.table.site.remember_in(path)  # only now is it certain that the node will train
+        self._analyst.guard(node)
         return {"analytics": partial(self._analyst.run, node, path)}
 
     def data_mark(self, learner: Learner) -> DataMark:
