@@ -23,6 +23,7 @@ from p2pfl.products.tables.reading.reading import read_table
 from p2pfl.products.tables.spec.outline import check_classes
 from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.task.resuming import earlier_split, with_cache
+from p2pfl.products.tables.task.task import why_unscaled
 from p2pfl.support.units import list_text
 
 
@@ -46,7 +47,8 @@ def check_data(spec: Spec, config: DeviceConfig, *, is_resumed: bool) -> Fit:
         is_resumed: the state directory has a run of this study, and knows a folder's layout.
 
     Raises:
-        ConfigError: it cannot be read, lacks a column, or has a class that the study lacks.
+        ConfigError: it cannot be read, lacks a column, has a class that the study lacks, or has
+            too few people.
     """
     path = Path(config.task)
     if not may_be_table(path):
@@ -73,6 +75,11 @@ def check_data(spec: Spec, config: DeviceConfig, *, is_resumed: bool) -> Fit:
     options = options_under(spec, options, is_pinned=config.table.spec is not None)
     table = read_table(path, options, spec.kinds)
     check_classes(spec, table)
+    if config.table.spec is None and config.table.share_stats and (why := why_unscaled(table)):
+        raise ConfigError(
+            f"{why}. Have the study give each number a range, or give --no-share-stats if another "
+            "site has enough"
+        )
     return Fit(table, () if is_folder(path) else tuple(table.left_out))
 
 

@@ -73,8 +73,9 @@ def configure(study: Study, data: Path | None, own: Mapping[str, Any]) -> Device
     for key, value in given.items():
         if not _is_own(study, key):
             _check_agrees(study, agreed, key, value)
-        # an equal value keeps the study's own spelling
-        if _is_own(study, key) or key in _SMALLER_IS_STRICTER:
+        # an equal value keeps the study's own spelling,
+        # but a kind that the site repeats says that the column names no people
+        if _is_own(study, key) or key in (*_SMALLER_IS_STRICTER, "table.kind"):
             values[key] = value
     return _config(values)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import zlib
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.products.tables.analytics.drift import find_drifts
 from p2pfl.products.tables.analytics.label_profile import label_profile
+from p2pfl.products.tables.analytics.rehearsal import fit_and_check
 from p2pfl.products.tables.cells.editions import OF_0_6
 from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.model.figures.measuring import measure
@@ -19,7 +21,9 @@ from p2pfl.products.tables.model.site import Site
 from p2pfl.products.tables.model.split import Split
 from p2pfl.products.tables.spec.agreement import Offer, decide
 from p2pfl.products.tables.spec.fitting import fit_spec
+from p2pfl.products.tables.spec.spec_file import spec_text
 from p2pfl.products.tables.spec.summary import summarize
+from p2pfl.products.tables.task.second_look import SecondLook
 from p2pfl.products.tables.task.task import TableTask
 from tests.products.tables.made_up import learner, patients, site, trained, write
 from tests.sim.sites import Sites, until
@@ -62,10 +66,29 @@ def test_no_name_of_a_patient_with_many_visits_is_published(name, column, option
     assert "west" in published(one)
 
 
+@pytest.mark.parametrize("in_study", [False, True])
+def test_names_tell_the_people_where_no_column_is_called_so(in_study, tmp_path):
+    rows = visits(column="kuerzel", k=NAMES.__getitem__, job=lambda at: "nurse" if at else "mayor")
+    options = {}
+    if in_study:
+        options["outline"] = str(tmp_path / "outline.toml")
+        Path(options["outline"]).write_text(spec_text(fit_spec([site(rows).summary])))
+    one = site(rows, **options)
+    assert "k" in one.table.features
+    assert not [text for text in ("mayor", "p001", "meier") if text in published(one)]
+
+
 def test_a_category_with_a_level_for_each_person_gets_no_buckets():
     one = site(visits(k=lambda at: f"x{at}"))
     assert "k" in one.table.left_out
     assert not any(column.bucket_count for column in fit_spec([one.summary]).columns)
+
+
+def test_another_site_that_learns_from_such_a_category_does_not_bring_it_back():
+    rows = visits(120, 4, k=lambda at: f"x{at}")
+    one = site(rows)
+    SecondLook(one).take([site(rows, kind="k=category").summary])
+    assert not one.adopted
 
 
 def test_a_name_that_the_user_calls_a_category_names_no_people():
@@ -140,6 +163,8 @@ def test_a_table_of_a_few_people_is_refused_unless_its_numbers_are_scaled_elsewh
     options = {"task": write(tmp_path / "few.csv", visits(4)), "label": "state"}
     with pytest.raises(ConfigError, match=r"only 4 people \(by 'patient'\).*--no-share-stats"):
         TableTask(config_from_options(options, {}, where="few"), 0, None)
+    with pytest.raises(ConfigError, match="Write the spec by hand"):
+        fit_and_check({"few": site(visits(4))})
     quiet = config_from_options(options | {"share_stats": False}, {}, where="few")
     assert TableTask(quiet, 0, None).summary.rows == 60
 

@@ -46,6 +46,7 @@ from p2pfl.products.tables.spec.reasons import revisable, taken_for_names
 from p2pfl.products.tables.spec.spec import ClassLabel, NumberLabel, Spec
 from p2pfl.products.tables.spec.spec_file import read_spec
 from p2pfl.products.tables.spec.summary import Summary, summarize
+from p2pfl.support import shell
 from p2pfl.support.atomic_write import FileWatch
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
@@ -194,6 +195,7 @@ class Site:
         }
         self._untold_adoption = ""
         if pinned is None:
+            _check_texts(config, table)
             table = replace(table, warnings=(*table.warnings, *_unused_models(config, table)))
         self.split = split.choose_split(
             table, config.group, earlier, pinned if is_private else None
@@ -278,7 +280,7 @@ class Site:
         gone = self.table.rows + new - table.rows
         warned = self.table.warnings
         if self.pinned is None and self.outline is None:
-            _tell_of_new_folders(self.table, table)
+            _check_new_folders(self.table, table)
         self._take(table, hashes)
         counts = f"{table.rows:,} rows, {new:,} new, {gone:,} gone"
         if not self.is_embedded and self.outline is None:
@@ -287,13 +289,14 @@ class Site:
             log.warning("%s", warning)
         return f"the data were read again: {counts}"  # this is public, and names no file
 
-    def read_column(self, name: str, kind: Kind) -> Column:
-        """Read a column that was left out, for the rows that have a label.
+    def read_column(self, name: str, kind: Kind) -> tuple[Column, People]:
+        """Read a column that was left out, and whose its rows are; those that have a label.
 
         Raises:
             TaskError: it cannot be read as that kind.
         """
-        return read_table(self._source, self._options, {name: kind}).features[name_key(name)]
+        table = read_table(self._source, self._options, {name: kind})
+        return table.features[name_key(name)], table.people
 
     def adopt(self, name: str, kind: Kind) -> None:
         """Learn from a column that was left out by a guess; no row changes its side by that.
@@ -510,17 +513,48 @@ class Site:
         log.warning("%s; %d such rows are left out until it has theirs", problem, len(rows))
 
 
-def _tell_of_new_folders(before: Table, table: Table) -> None:
-    """The banner has shown only those that were there at the start."""
-    if table.layout and isinstance(before.label, Categories):
-        assert isinstance(table.label, Categories)
-        if new := sorted({*table.label.levels} - {*before.label.levels}):
-            names = printable(", ".join(new))
-            log.warning("the names of these new folders are sent as classes: %s", names)
+def _check_new_folders(before: Table, table: Table) -> None:
+    """Nobody has seen their names in the banner, and they are sent as classes.
+
+    Raises:
+        TaskError: one may be a person's, which was put beside the classes by mistake.
+    """
+    if not (table.layout and isinstance(before.label, Categories)):
+        return
+    label = table.label
+    assert isinstance(label, Categories)
+    counts = table.people.counts(label.codes, len(label.levels))
+    new = sorted({*label.levels} - {*before.label.levels})
+    if few := [name for name in new if counts[label.levels.index(name)] < CELL_ROWS]:
+        raise TaskError(
+            f"the new folder '{printable(few[0])}' has fewer than {CELL_ROWS} people, and its name "
+            "would be sent as a class; move it, or restart the node if it is one"
+        )
+    if new:
+        names = printable(", ".join(new))
+        log.warning("the names of these new folders are sent as classes: %s", names)
 
 
 def _has_media(table: Table) -> bool:
     return any(column.kind in ("image", "text") for column in table.features.values())
+
+
+def _check_texts(config: TableConfig, table: Table) -> None:
+    """Raise `TaskError` if what `--text-model` seems meant for would be published as levels."""
+    if config.text_model is None or any(one.kind == "text" for one in table.features.values()):
+        return
+    named = {name_key(one.rpartition("=")[0]) for one in config.kind}
+    for key, column in table.features.items():
+        if not isinstance(column, Categories) or key in named or config.outline:
+            continue
+        if any(len(level.split()) > 2 for level in column.levels):
+            raise TaskError(
+                printable(
+                    f"{table.source}: --text-model is given, but '{column.name}' is read as a "
+                    "category, whose frequent values are published; give --kind "
+                    f"{shell.quote(f'{column.name}=text')}, or =category"
+                )
+            )
 
 
 def _unused_models(config: TableConfig, table: Table) -> list[str]:

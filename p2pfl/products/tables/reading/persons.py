@@ -7,7 +7,7 @@ still shows that rows repeat people. A wrong guess here publishes less, and neve
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 
 import numpy as np
@@ -18,13 +18,16 @@ from p2pfl.products.tables.cells import identifiers
 from p2pfl.products.tables.cells.conversion import Field
 from p2pfl.products.tables.cells.options import ReadOptions
 from p2pfl.products.tables.columns.people import People
-from p2pfl.products.tables.columns.table import Categories, Groups, Table, name_key
+from p2pfl.products.tables.columns.table import Categories, Column, Groups, Table, name_key
 from p2pfl.products.tables.reading.groups import has_repeats, read_groups
 from p2pfl.support import shell
 from p2pfl.support.readers.grid import quoted
+from p2pfl.support.records import CELL_ROWS
 
 _VALUES_MIN = 5
 """With fewer values, a column called `patient` or `phone` is a role or a flag."""
+_PEOPLE_MIN = 2 * CELL_ROWS
+"""Fewer names in a category are rather those of doctors than of those whose rows these are."""
 _ALIAS_SHARE = 0.5
 """Of the rows of a category, whose level only one person has."""
 _STREET = r"\b(street|st|road|rd|avenue|ave|lane|drive|rue|calle|via)\b|(stra(ss|ß)e|str|weg)\b"
@@ -64,9 +67,7 @@ class Persons:
         groups |= {
             one.name: one for one in table.groups if name_key(one.name) not in table.features
         }
-        repeating = [one for _, one in sorted(groups.items()) if (one.sizes > 1).any()]
-        people = People(tuple(map(_ids, repeating)), tuple(one.name for one in repeating))
-        table = replace(table, people=people)
+        table = replace(table, people=_people(groups))
         if self._are_known or options.group or options.is_private or options.is_for_score:
             return table
         features, notes = dict(table.features), list(table.notes)
@@ -79,7 +80,10 @@ class Persons:
                     f"{quoted(column.name)} may hold names or addresses, so its values are not "
                     f"published; --kind {shell.quote(f'{column.name}=category')} says it does not"
                 )
-        return replace(table, features=features, notes=tuple(notes))
+                if len(column.levels) >= _PEOPLE_MIN and _are_personal(column.levels):
+                    bits = np.where(column.is_missing, np.uint64(0), column.bits())
+                    groups[column.name] = Groups(column.name, bits)
+        return replace(table, features=features, notes=tuple(notes), people=_people(groups))
 
     def without_aliases(self, table: Table) -> Table:
         """A marked table without the categories that have a level for each person.
@@ -87,12 +91,15 @@ class Persons:
         Their levels are never named, but the model would learn a weight for each, which anybody
         could look up by its hash.
         """
+        # what only looks like names may be those of towns or cars, and is learnt from
+        marked = [one.name for one in table.features.values() if _is_marked(one)]
+        people = table.people.without(marked)
         aliases = {
             key: column.name
             for key, column in table.features.items()
             if isinstance(column, Categories)
             and key not in self._given
-            and _is_alias(column, table.people)
+            and _is_alias(column, people)
         }
         if not 0 < len(aliases) < len(table.features):
             return table
@@ -109,6 +116,15 @@ class Persons:
     def _is_wanted(self, key: str, levels: Iterable[str]) -> bool:
         """Whether the user has named the column's kind, or a pinned spec lists its levels."""
         return key in self._given or any(self._options.trained.has_level(key, x) for x in levels)
+
+
+def stands_for_people(column: Column, people: People) -> bool:
+    """Whether a column is a category that holds names, or has a level for each person."""
+    return isinstance(column, Categories) and (_seems_personal(column) or _is_alias(column, people))
+
+
+def _is_marked(column: Column) -> bool:
+    return isinstance(column, Categories) and column.is_personal
 
 
 def _is_alias(column: Categories, people: People) -> bool:
@@ -139,6 +155,11 @@ def _seems_personal(column: Categories) -> bool:
 def _are_personal(values: Collection[str]) -> bool:
     names = folder_names.full_names([one for one in values if " " in one])
     return 2 * len({*names, *filter(_ADDRESS.search, values)}) > len(values)
+
+
+def _people(groups: Mapping[str, Groups]) -> People:
+    repeating = [one for _, one in sorted(groups.items()) if (one.sizes > 1).any()]
+    return People(tuple(map(_ids, repeating)), tuple(one.name for one in repeating))
 
 
 def _ids(groups: Groups) -> NDArray[np.uint64]:

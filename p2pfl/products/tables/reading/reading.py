@@ -238,6 +238,7 @@ class _Reading:
             self._label_at = self._header.index(options.label, "for --label")
         self._missing = self._header.missing(options.missing, options.not_missing)
         self._kinds = self._header.kinds(options.kind)
+        self._given = set(self._kinds)  # by the user; a spec adds further kinds
         self._left_out: dict[str, str] = {}
         self._sifts: list[tuple[str, Sift, Field]] = []
         self._warnings = list(grid.warnings)
@@ -288,7 +289,7 @@ class _Reading:
         table = replace(table, unlabelled=rows - len(numbers))
         if self._grid.sides is not None:
             table = replace(table, sides=self._grid.sides[numbers - 1], layout=self._grid.layout)
-        persons = Persons(self._persons.values(), numbers, self._kinds.keys(), self._options)
+        persons = Persons(self._persons.values(), numbers, self._given, self._options)
         for key, sift, field in self._sifts:
             table = sift(table, key, field, self._options)
         if self._awaits_subjects and not table.groups:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from p2pfl.errors import TaskError
 from p2pfl.products.tables.columns.table import name_key
 from p2pfl.products.tables.model.site import Site
+from p2pfl.products.tables.reading.persons import stands_for_people
 from p2pfl.products.tables.spec import reasons
 from p2pfl.products.tables.spec.roles import has_same_values
 from p2pfl.products.tables.spec.spec import Spec
@@ -56,7 +57,10 @@ class SecondLook:
         if kind not in ("category", "number"):  # a peer makes no site embed a column
             return False
         with suppress(TaskError):  # its cells are not of that kind
-            if has_same_values(self._site.read_column(name, kind), other):
+            column, people = self._site.read_column(name, kind)
+            if stands_for_people(column, people.without(reasons.revisable(self._site.table))):
+                return False  # the model would get a weight for each of them
+            if has_same_values(column, other):
                 self._site.adopt(name, kind)
                 log.warning(
                     "'%s' is learnt from after all, since %s has the same values in it; --ignore "

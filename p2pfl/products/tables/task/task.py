@@ -16,6 +16,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Checkpoint, Learner, StoredModel
 from p2pfl.product_loader import is_folder
+from p2pfl.products.tables.cells.identifiers import names_subject
 from p2pfl.products.tables.columns.table import Dates, Numbers, Table, name_key
 from p2pfl.products.tables.model.carry_over import carry_over
 from p2pfl.products.tables.model.figures.subgroups import check_subgroups
@@ -97,8 +98,11 @@ class TableTask:
             log.warning("--subgroup has no effect: this site publishes no scores by subgroup")
         for warning in self.site.table.warnings:
             log.warning("%s", warning)
-        if self._shares and pinned is None:
-            _require_people(self.site.table)
+        if self._shares and pinned is None and (why := why_unscaled(self.site.table)):
+            raise ConfigError(
+                f"{why}. Give every site a --spec with ranges, or give --no-share-stats here if "
+                "another site has enough"
+            )
         resumed = None if pinned else earlier_spec(found, self.summary)
         spec = pinned or resumed
         self.follower = SpecFollower(
@@ -280,20 +284,22 @@ def _warn_of_unused(own: Summary, spec: Spec) -> None:
             )
 
 
-def _require_people(table: Table) -> None:
-    """Raise `ConfigError` if no mean may be published, without which numbers are not scaled."""
+def why_unscaled(table: Table) -> str:
+    """Say that a table has too few people for the means that scale its numbers; else empty."""
     rows = np.arange(table.rows)
     has_numbers = any(
         isinstance(one, Numbers | Dates) for one in (table.label, *table.features.values())
     )
-    if table.people.ids and has_numbers and not table.people.are_enough(rows):
-        raise ConfigError(
-            printable(
-                f"{table.source} has only {table.people.told(rows)}, and the statistics that scale "
-                f"its numbers must cover {CELL_ROWS}; give every site a --spec with ranges, or "
-                "give --no-share-stats here if another site has enough"
-            )
-        )
+    if not (table.people.ids and has_numbers) or table.people.are_enough(rows):
+        return ""
+    grouping = {one.name for one in table.groups}
+    guessed = (name for name in table.people.names if name not in grouping)
+    option = next((f"{name}=category" for name in guessed if not names_subject(name)), "")
+    unless = option and f"; if those are no people, give --kind {shell.quote(option)}"
+    return printable(
+        f"{table.source} has only {table.people.told(rows)}, and the statistics that scale its "
+        f"numbers must cover {CELL_ROWS}{unless}"
+    )
 
 
 def _warn_of_few_rows(learner: TableLearner, epsilon: float) -> None:

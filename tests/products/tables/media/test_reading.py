@@ -141,6 +141,25 @@ def test_new_files_are_embedded_while_training_goes_on(tmp_path, backbones, monk
     assert "the names of these new folders are sent as classes: blue" in caplog.messages
 
 
+def test_a_new_folder_that_may_be_a_persons_is_not_sent_as_a_class(tmp_path):
+    one = site(scans(tmp_path))
+    for at in range(3):
+        put(tmp_path / f"meier/{at}.png", png("blue", at))
+    with pytest.raises(TaskError, match="'meier' has fewer than 10 people"):
+        while not one.refresh():
+            wait([one._reading] if one._reading else [])
+    assert list(one.summary.label.levels) == ["green", "red"]
+
+
+def test_sentences_that_a_text_model_seems_meant_for_are_not_published_as_levels():
+    rows = [
+        {"note": f"seen in room {at % 3}", "age": at % 7, "team": "ab"[at % 2]} for at in range(90)
+    ]
+    with pytest.raises(TaskError, match="--kind note=text, or =category"):
+        site(rows, label="team", text_model="hashed")
+    assert site(rows, label="team", text_model="hashed", kind="note=category").summary.rows == 90
+
+
 def test_a_failed_reload_names_files_in_the_log_and_not_in_the_public_fault(tmp_path, caplog):
     one = learner(site(scans(tmp_path)))
     for at in range(9):
@@ -261,7 +280,8 @@ def test_file_names_without_an_ending_get_the_option():
 
 
 def test_a_text_model_without_a_column_of_text_gets_a_warning():
-    assert "name one with --kind COLUMN=text" in str(site(tickets(4) * 20, **HASHED).table.warnings)
+    table = site(tickets(4) * 20, kind="body=category", **HASHED).table
+    assert "name one with --kind COLUMN=text" in str(table.warnings)
     assert "--text-model" not in str(site(tickets(40), **HASHED).table.warnings)
 
 
