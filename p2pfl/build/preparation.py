@@ -36,6 +36,7 @@ from p2pfl.learning.user_code import unreceived
 from p2pfl.machine import device
 from p2pfl.node import check_config
 from p2pfl.node.config_checks import overruled, unused_by
+from p2pfl.node.peers.peer_settings import unlisted_classes
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Discovery, Learner, PeerAnnouncement
 from p2pfl.storage import state_files
@@ -174,6 +175,9 @@ def prepare(
             on_error.callback(budget.close)
             mechanism = Mechanism(budget.budget, recognise=budget.recognise)
         learner = role.make_learner(mechanism)
+        # a run that has begun cannot list them, since they are a part of the model's layout
+        if budget and budget.budget.share_left == 1 and (why := unlisted_classes(learner)):
+            raise ConfigError(why)
         for warning in unused_by(learner, config):
             log.warning("%s", warning)
         if invitation is not None and role.has_fixed_model:

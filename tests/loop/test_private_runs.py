@@ -338,3 +338,24 @@ def test_unlisted_classes_stay_here_and_stop_a_run(kind, listed, tmp_path, monke
     else:
         Loops().together(a=refused)
     assert "measles" not in "".join(sent)
+
+
+def test_a_private_loop_without_listed_classes_is_refused_and_keeps_its_budget(tmp_path):
+    def member(name):
+        data = torch.utils.data.TensorDataset(X, Y)
+        data.classes, model = list("abcdefghij"), nn.Linear(64, 10)
+        optimizer = torch.optim.SGD(model.parameters(), 0.5)
+        budget = {"epsilon": 3, "steps": STEPS, "data": "d", "directory": str(tmp_path / name)}
+        pace = {"hours": 0.001, "members": 2}
+        options = {"name": name, "minutes": 1, "privacy": budget | pace, "data": data}
+        with pytest.raises(ConfigError, match="does not send its classes"):
+            join(model, optimizer, **options)
+        with join(model, optimizer, classes=data.classes, **options) as swarm:
+            left = swarm._session.learner.budget.steps_left
+            while swarm.private_backward():
+                optimizer.step()
+                swarm.step()
+            return left, swarm._session.started().node.state.mixes > 0
+
+    found = Loops().together(a=lambda: member("a"), b=lambda: member("b"))
+    assert list(found) == [(STEPS, True)] * 2

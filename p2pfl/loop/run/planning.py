@@ -42,7 +42,7 @@ def begin_run(
     stop = thread.until.model_copy(update={"members": int(wait_for or 1), "minutes": None})
     rows = learner.samples or rows_of(loader)
     learner.compare_classes(classes_of(loader))
-    if (why := unlisted_classes(learner)) and (stop.members > 1 or not node.state.age):
+    if (why := unlisted_classes(learner)) and (stop.members != 1 or not node.state.age):
         raise ConfigError(f"swarm.{unit}: {why}")
 
     async def begin() -> PlannedRun:

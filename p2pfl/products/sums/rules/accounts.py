@@ -284,7 +284,7 @@ def _row_sets(summed: Mapping[str, Hashes]) -> list[tuple[tuple[str, ...], Hashe
 
 def _rows_of(shown: Shown, ledger: RosterLedger) -> Hashes:
     was_used = np.unpackbits(np.frombuffer(shown.rows, np.uint8), count=len(ledger.hashes))
-    return ledger.hashes[was_used.astype(bool)]
+    return np.compress(was_used.astype(bool), ledger.hashes)
 
 
 def _changes(before: Hashes, rows: Hashes) -> tuple[Hashes, Hashes]:

@@ -281,7 +281,7 @@ def _people_counter(table: Table) -> Callable[[Hashes], int]:
     if not table.people.ids:
         return len
     hashes = holdout.row_hashes(table, with_label=True)
-    most_rows = round(1 / table.people.shares(table.rows).min())
+    most_rows = round(1 / float(table.people.shares(table.rows).min()))
 
     def count(rows: Hashes) -> int:
         is_among = np.isin(hashes, rows)
