@@ -41,6 +41,7 @@ from p2pfl.machine.worker import StartGate, Worker, background
 from p2pfl.modes import choose_mode
 from p2pfl.node import Node
 from p2pfl.node.peers.documents import keep_documents
+from p2pfl.node.peers.trust import Validity
 from p2pfl.node.status import describe
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import (
@@ -370,7 +371,7 @@ def _network_services(node: Node, config: DeviceConfig, network: _Network) -> di
     if network.credentials is not None:
         from p2pfl.lan.discovery import host_names
 
-        services["certificate"] = partial(_renew_certificate, network.credentials)
+        services["certificate"] = partial(_renew_certificate, node, network.credentials)
         services["names"] = partial(
             host_names.share_names, node, config.advertise, has_proxy=transport.proxy is not None
         )
@@ -472,9 +473,13 @@ def _open_transport(
     return HttpTransport(bind, config.port, *arguments, interfaces=config.interfaces)
 
 
-async def _renew_certificate(credentials: Credentials) -> None:
+async def _renew_certificate(node: Node, credentials: Credentials) -> None:
+    from p2pfl.lan.credentials.certificates import WARN_S
+
     while True:
-        credentials.renew(time.time())
+        credentials.renew(now := time.time())
+        if credentials.is_strict:
+            node.trust.certificate = Validity(int(credentials.chain.owner.until), now, WARN_S)
         await asyncio.sleep(_RENEWAL_S)
 
 

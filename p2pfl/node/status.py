@@ -17,7 +17,7 @@ from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import Basis
 from p2pfl.core.replication.status import StatusEntry
 from p2pfl.core.wire import Value
-from p2pfl.node import member_status, weighting
+from p2pfl.node import alerts, member_status, weighting
 from p2pfl.ports import Evaluation
 from p2pfl.support.text import LINE_MAX, first_figures, one_line
 from p2pfl.support.units import list_text, size_text
@@ -142,6 +142,8 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "bytes_out": lambda node: node.transport.traffic.bytes_out,
     "throttled": lambda node: "; ".join(node.throttle.throttled),
     "overloaded": lambda node: member_status.tells_of_overload(node) or None,
+    "certificate_until": lambda node: own.until if (own := node.trust.certificate) else None,
+    "refused_copies": alerts.refused_copies,
 }
 """The status fields that every node gossips; `dashboard.view` defines how they are shown."""
 
@@ -178,6 +180,7 @@ def describe(node: Components) -> dict[str, Any]:
         *([member_status.OVERLOAD_WARNING] if member_status.tells_of_overload(node) else ()),
         *node.trust.warnings(),
         *node.incompatible.warnings(),
+        *alerts.warnings(node),
         *(node.responder.fault_models.warnings if node.responder.fault_models else ()),
         *node.rpc.settings.warnings(node.peers.present()),
         *node.rpc.experiments.warnings(node.peers.present()),
@@ -239,6 +242,7 @@ def describe(node: Components) -> dict[str, Any]:
             for member in member_status.rows(node)
         ],
         "absent": member_status.absent(node),
+        "alerts": alerts.by_node(node),
         "incompatible": {
             address: other.text for address, other in node.incompatible.others.items()
         },

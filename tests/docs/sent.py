@@ -79,6 +79,8 @@ CLAIMS = [
         status: name
         """,
     ),
+    claim("when its certificate expires", "certificate", "status: certificate_until"),
+    claim("each copy of a member", "name, address", "status: refused_copies"),
     claim(
         "settings",
         "settings",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import numpy as np
 import pytest
 
 from p2pfl.core.events import Fault
-from p2pfl.core.wire.messages import Reason
+from p2pfl.core.wire.messages import Probe, Reason
+from p2pfl.node.peers import copies
 from p2pfl.ports import PeerAnnouncement
 from tests.node.swarm import (
     TARGET,
@@ -100,3 +102,40 @@ async def test_a_copy_is_reported_though_the_two_reach_only_a_third_node(swarm: 
     await asyncio.sleep(10)
     (detail,) = swarm.details("a1", "copied", Fault) + swarm.details("b2", "copied", Fault)
     assert "or was copied; stop this node" in detail
+
+
+@pytest.mark.parametrize("incarnation", [3, 4])
+@virtual
+async def test_members_show_a_copy_for_as_long_as_it_runs(swarm: Swarm, incarnation: int) -> None:
+    b = targets(4)
+    desk = swarm.start_averaging("c3", b[2])
+    first = swarm.start_averaging("a1", b[0], incarnation=3)
+    swarm.start_averaging("b2", b[1], copy_of="a1", incarnation=incarnation)
+    far = swarm.start_averaging("d4", b[3])
+    for seconds in (12, 100):
+        await asyncio.sleep(seconds)
+        for node in (desk, far):
+            status = node.responder.status()
+            assert status["alerts"] == {first.id: ["id in use twice"]}
+            assert "copied from a device with the same id" in " ".join(status["warnings"])
+    await swarm.stop("a1" if incarnation == 4 else "b2")
+    await swarm.stop("b2" if incarnation == 4 else "a1")
+    await asyncio.sleep(copies.SILENT_S + 5)
+    assert desk.responder.status()["alerts"] == {}
+
+
+@virtual
+async def test_late_packets_are_no_copy_and_one_that_another_member_refuses_is(
+    swarm: Swarm,
+) -> None:
+    desk, member, box = swarm.start_all(3, Quadratic(TARGET))
+    await asyncio.sleep(3)
+    late = replace(box.rpc.packet(Probe(), to=None), incarnation=0, address="10.9.9.9:4000")
+    for _ in range(5):
+        assert member.responder.admit(late).body.reason is Reason.INCARNATION
+    await asyncio.sleep(6)
+    assert member.responder.status()["alerts"] == {}
+    member.responder.admit(late)
+    await asyncio.sleep(5)
+    (warning,) = desk.responder.status()["warnings"]
+    assert f"({box.id[:8]}) at 10.9.9.9:4000 is refused" in warning

@@ -197,6 +197,7 @@ class Responder:
             return other
         earlier = self.state.refuse(sender, packet.incarnation, packet.floor)
         if earlier is not None:
+            self.trust.copies.on_refusal(packet, self.clock())
             return earlier
         blocked = self._refuse_blocked(packet)
         if blocked is not None:

@@ -16,6 +16,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import numpy as np
 
@@ -30,6 +31,7 @@ from p2pfl.core.trust import (
     statement_bytes,
 )
 from p2pfl.core.wire.messages import Packet, Reason, Revocation, SignedDigest
+from p2pfl.node.peers.copies import Copies
 from p2pfl.node.peers.incompatible import named
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import Spawn
@@ -57,6 +59,18 @@ _REVOCATION_WAIT_S = 2.0
 """Time that members need to find a joining node and send it their revocations."""
 
 
+class Validity(NamedTuple):
+    """When a certificate expires, and when that was last checked, in Unix seconds.
+
+    Attributes:
+        notice_s: so long before its end, a certificate is due for renewal.
+    """
+
+    until: int
+    checked_at: float
+    notice_s: float
+
+
 @dataclass(kw_only=True)
 class Trust:
     """Tracks the faults, bans and revocations of other nodes.
@@ -71,6 +85,7 @@ class Trust:
         equivocations: the digests that other nodes signed.
         denied: excluded nodes by id; one without a proof is on the local deny list, or shut out.
         denied_by: a warning for each of the first few members that exclude this node, by id.
+        certificate: this node's own, in a strict swarm.
     """
 
     me: str
@@ -90,6 +105,8 @@ class Trust:
     )
     denied: dict[str, Revocation] = field(default_factory=dict)
     denied_by: dict[str, str] = field(default_factory=dict)
+    copies: Copies = field(default_factory=Copies)
+    certificate: Validity | None = None
     _only_shut_out: set[str] = field(default_factory=set)
     """Those of `denied` that are neither revoked nor on the local deny list."""
     _wait_until: float = math.inf
