@@ -35,6 +35,7 @@ def scenario():
         nodes=12,
         task={"name": __file__, "partition": "owners", "learning_rate": 0.01},
         topology="writers.graphml",
+        node={"repair_topology": False},  # a study of this very graph
         churn={"mode": "trace", "trace": "writers.csv", "state": "kept"},
         duration={"seconds": 10},
     )

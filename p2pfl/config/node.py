@@ -71,7 +71,7 @@ class NodeConfig(Frozen):
     repair_topology: bool = Field(
         True,
         description="with listed links, go around members that are absent and take in unlisted "
-        "ones; false, as in scenarios: models travel over the listed links only",
+        "ones; false: models travel over the listed links only",
     )
     checkpoint_every_s: Positive = Field(
         10.0,

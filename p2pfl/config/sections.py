@@ -331,9 +331,7 @@ class ReputationConfig(Frozen):
 class StatusConfig(Frozen):
     """Gossip of node status, which feeds the page, `p2pfl watch` and `/metrics`."""
 
-    enabled: bool = Field(
-        True, description="piggyback node status on messages; off in the simulator"
-    )
+    enabled: bool = Field(True, description="piggyback node status on messages")
     reports_per_message: int = Field(
         4,
         ge=0,

@@ -183,15 +183,15 @@ def topology_rules(scenario: Scenario) -> list[Rule]:
 
 
 def common_config(scenario: Scenario) -> NodeConfig:
-    """`[node]` with the scenario's topology, whose listed links are exact by default.
+    """`[node]` with the scenario's topology; a run by cycles does not rest, as with `--cycles`.
 
     Raises:
         ConfigError: as `topology_rule`.
     """
-    rule = topology_rule(scenario)
-    changes: dict[str, Any] = {"topology": rule.text}
-    if rule.links and "repair_topology" not in scenario.node.model_fields_set:
-        changes["repair_topology"] = False
+    train = scenario.node.train
+    changes: dict[str, Any] = {"topology": topology_rule(scenario).text}
+    if scenario.duration.cycles and not scenario.program and "rest_s" not in train.model_fields_set:
+        changes["train"] = train.model_copy(update={"rest_s": 0.0})
     return with_draws(scenario.node.model_copy(update=changes))
 
 
@@ -238,12 +238,10 @@ def _from_python(path: Path) -> dict[str, Any]:
         at_top = names_set_by(script)
         if callable(found):
             found = found()
-    for name in sorted(names_set_by(script) - at_top):
-        log.warning(
-            "%s: scenario() sets %s on a module, which sweeps, replays and real processes do not "
-            "see; set it at the top of the file",
-            path,
-            name,
+    if late := sorted(names_set_by(script) - at_top):
+        raise ConfigError(
+            f"{path}: scenario() sets {late[0]} on a module, which sweeps, replays and real "
+            "processes would not see; set it at the top of the file"
         )
     if not isinstance(found, Scenario):
         actual = type(found).__name__ if found is not None else "nothing"

@@ -101,7 +101,7 @@ class LiveSwarm:
         if name in self._up():
             raise ConfigError(f"{name} is running; stop or kill it first, or call restart")
         if name not in self._nodes and _is_group(name):
-            log.warning("live_swarm: start takes one name, so it starts a new node '%s'", name)
+            raise ConfigError(f"start takes one name, not '{name}'; call it for each node")
         options = self._options.get(name, self._common) | options
         started: asyncio.Future[RunningNode] = asyncio.get_running_loop().create_future()
         run = self._tasks.create_task(self._run(name, self._isolated(name, options), started))

@@ -85,6 +85,7 @@ async def test_mistakes_in_a_test_are_named_and_harm_no_node(live_swarm):
             (nodes.kill("n1", "n7"), "n7"),
             (nodes.cut(), "expected names"),
             (nodes.start("n1"), "is running"),
+            (nodes.start("n2-n3"), "takes one name"),
             (nodes.start("n2", state_dir="mine"), "sets state_dir itself"),
             (nodes.start("n2", cod_ec="int8"), "unknown key"),
             (nodes.until(True), "needs a function"),

@@ -66,7 +66,8 @@ def small(**values):
 
 def test_without_its_hub_no_model_crosses_a_listed_star_even_to_a_newcomer():
     churn = {"absent": ["n1", "n3"], "events": [{"at": 0.6, "start": "n3"}]}
-    trace = play(small(topology="edges:n1--n2,n1--n3", churn=churn))
+    exact = {"repair_topology": False}
+    trace = play(small(topology="edges:n1--n2,n1--n3", churn=churn, node=exact))
     assert trace.outcomes == {}
     assert trace.age[-1, 2] < trace.age[-1, 1] / 2
 
@@ -230,19 +231,43 @@ def test_runs_of_0_15_are_repeated_if_their_result_was_corrected(tmp_path, chang
 
 
 @pytest.mark.slow
-def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only(caplog):
+def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only():
     Path("knobs.py").write_text("ROWS = 40")
     Path("line.py").write_text("import knobs" + TASK.replace("len(targets)", "knobs.ROWS"))
-    Path("few.py").write_text(
+    script = (
         "import knobs\nfrom p2pfl.scenario import Scenario\nknobs.ROWS = 7\n"
         "def scenario():\n"
-        "    knobs.LATE = 1\n"
         "    return Scenario(nodes=1, task='line.py', duration={'seconds': 0.3})\n"
     )
+    Path("few.py").write_text(script)
     few = load("few.py")
     plain = few.model_copy(update={"code": None})
     assert [figures(play(one))["metrics.rows"] for one in (few, plain, few)] == [7, 40, 7]
-    assert "sets LATE on a module" in caplog.text
+    Path("late.py").write_text(script.replace("    return", "    knobs.LATE = 1\n    return"))
+    with pytest.raises(ConfigError, match="sets LATE on a module"):
+        load("late.py")
+
+
+@pytest.mark.slow
+def test_a_rehearsal_rests_as_devices_do_unless_it_counts_cycles():
+    def cycles(**duration):
+        node = {"train": {"cycle_min_s": 0.3, "steps_max": 1}}
+        task = {"name": "quadratic", "learning_rate": 0.5}
+        return play(Scenario(nodes=1, task=task, node=node, duration=duration)).cycles[-1, 0]
+
+    assert cycles(seconds=300) < 600
+    assert cycles(cycles=900) >= 900
+
+
+@pytest.mark.slow
+def test_statuses_leave_a_thin_line_to_the_models():
+    def exchanges(**node):
+        line = {"latency_s": 0.02, "up_bytes_per_s": 2e4, "down_bytes_per_s": 2e4}
+        tables = {"duration": {"seconds": 15}, "compute": {"step_s": 0.05}, "network": line}
+        trace = play(Scenario(nodes=5, task="digits-numpy", node=node, **tables))
+        return len(trace.exchanges)
+
+    assert 0.8 < exchanges() / exchanges(status={"enabled": False}) != 1
 
 
 def test_a_sweep_refuses_an_unknown_rule_before_any_run():

@@ -159,7 +159,10 @@ def test_the_machine_is_blamed_only_for_real_nodes_that_no_fault_has_held_up():
 
 
 def test_a_star_without_its_hub_and_a_full_graph_without_room_say_so():
-    assert "3 parts that never mixed" in repr(scenario(churn={"absent": "gateway"}).run())
+    exact = scenario(churn={"absent": "gateway"}, node={"repair_topology": False})
+    assert "3 parts that never mixed" in repr(exact.run())
+    repaired = repr(scenario(churn={"absent": "gateway"}).run())
+    assert "link around members that are away" in repaired and "never mixed" not in repaired
     crowded = scenario(topology="full", node={"limits": {"max_peers": 2}})
     assert "topology full is not kept" in repr(crowded.run())
 

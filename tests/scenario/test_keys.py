@@ -58,7 +58,7 @@ CHANGES = {
         adversary.who=2 adversary.strength=3 adversary.begins_s=0.3 adversary.ends_s=0.3
     """,
     "adversary.attack=gaussian fault_model=byzantine": "adversary.adaptive=never",
-    "topology=edges:n1--n2,n2--n3,n3--n4 churn.absent=n2": "repair_topology=true",
+    "topology=edges:n1--n2,n2--n3,n3--n4 churn.absent=n2": "repair_topology=false",
 }
 """Changes, by the settings beside which they must give another run."""
 ONLY_TOLD = """
@@ -69,10 +69,10 @@ ONLY_TOLD = """
 SLEEPER = "nodes=4 duration.seconds=5 faults.events=[{at=1,until=4,pause='n1'}]"
 NODE_CHANGES = {
     "": """
-        fault_model=byzantine seal=true train.cycle_target_s=0.01
+        fault_model=byzantine seal=false train.cycle_target_s=0.01
         train.cycle_min_s=0.2 train.steps_max=3 train.momentum=0.1 train.drift_correction=true
         gossip.mixing_weight=0.1 gossip.catch_up_ratio=0.99 limits.max_peers=1
-        limits.requests_per_peer_per_s=1 limits.reply_cache_bytes=0 status.enabled=true
+        limits.requests_per_peer_per_s=1 limits.reply_cache_bytes=0 status.enabled=false
         membership.rumours_per_message=1 membership.retransmit_mult=0.1 throttle.data_plan=3MB/day
         stop.cycles=2 stop.minutes=0.005 stop.members=4 preset=ad-psgd
     """,
@@ -110,7 +110,7 @@ NODE_TOLD = {
         train.share_moments=true train.weighting=sqrt limits.connections=1 limits.idle_timeout_s=1
         throttle.quiet_hours=['22:00-07:00'] throttle.only_on_ac=true repair_topology=false
         throttle.only_when_load_below=0.5 privacy.directory=a stop.target_accuracy=0.5
-        stop.wait_minutes=1 stop.sites=['a'] stop.next_run=true stop.run_number=2 gossip.part=0.5
+        gossip.part=0.5
         train.common_steps=false train.freeze_batchnorm=false
     """,
     ROBUST: """
@@ -130,7 +130,10 @@ NODE_TOLD = {
     "train.steps_max=1": "train.cycle_target_s=0.5",
     "stop.cycles=3": "train.rest_s=1",
     "status.enabled=false": "status.reports_per_message=0",
-    "lean=true": "seal=true stop.members=4",
+    "lean=true": """
+        seal=true stop.members=4 stop.wait_minutes=1 stop.sites=['a'] stop.next_run=true
+        stop.run_number=2
+    """,
 }
 """Changes, by the settings beside which they are refused, or change nothing and are named."""
 NODE_UNTRIED = {

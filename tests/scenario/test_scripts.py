@@ -106,7 +106,8 @@ def test_an_event_changes_the_topology_for_a_while_also_for_a_node_that_restarts
 
 
 def test_the_trace_has_no_link_that_nobody_used():
-    result = small({"at": 0, "topology": PATH}, churn={"absent": "n2"}).run()
+    exact = {"repair_topology": False}
+    result = small({"at": 0, "topology": PATH}, churn={"absent": "n2"}, node=exact).run()
     assert result.trace.links == ((2, 3),)
     assert result.graph().size("exchanges") == result.trace.outcomes["flow"]
 

@@ -71,8 +71,6 @@ def scenario_of(seed: int) -> Scenario:
     if seed % 10 == 3:  # not drawn, so that regression seeds keep their scenarios
         node["gossip"] |= {"codec": "near", "part": 0.5}
     topology = _topology(rng, n)
-    if topology.startswith("edges"):
-        node["repair_topology"] = True  # as on real nodes; a line falls apart without it
     if "nodes" in network or "up_bytes_per_s" in network:
         # links that can carry what is asked of them: overload is another matter
         node["train"]["cycle_min_s"] = 1.0

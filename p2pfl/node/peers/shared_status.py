@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.mismatch import in_statuses
 from p2pfl.core.parameters.sketch import BUCKETS, add_sketch, sketch_seed
 from p2pfl.core.replication.status import StatusGossip, consensus_distance, summary
@@ -28,6 +30,12 @@ _SKETCH_EVERY_S = 4.0
 _LATE_S = 0.1
 _REST_S_PER_WEIGHT = 5e-7
 """Pause between sketches: 50 times a sketch's cost on a laptop, 10 times on a small device."""
+_LINE_SHARE = 0.05
+"""Of a link's measured rate. Beside a small model, statuses would take most of a thin line."""
+_MEASURABLE_BYTES = 2000
+"""The exchanges of a smaller model show only the latency, so that any line would seem thin."""
+_UNMEASURED_S = 2.0
+"""The pause between states for one peer, while the line may be thin and is not measured."""
 
 
 @dataclass(kw_only=True)
@@ -65,6 +73,7 @@ class SharedStatus:
             is_live=self.is_live,
         )
         self._exchanged_at: dict[str, float] = {}
+        self._sent: dict[str, tuple[float, int]] = {}  # by peer: when, and how many bytes
         self._sketch: dict[str, Value] = {}
         self._distance: float | None = None
         self._topology = f"{zlib.crc32(parse_rule(self.config.topology).text.encode()):08x}"
@@ -84,9 +93,25 @@ class SharedStatus:
             values["topology"] = self._topology
             self._compare(values)
             self.gossip.write(values | self._sketch, now)
+        if not self._has_room(to, now):
+            return ()
         if self.relies_on_us(to):
-            return self.gossip.missed_by(to, now)
-        return self.gossip.piggyback(to, now, brief=payload_of(body) is None)
+            states = self.gossip.missed_by(to, now)
+        else:
+            states = self.gossip.piggyback(to, now, brief=payload_of(body) is None)
+        sent_bytes = sum(len(one.values) for one in states)
+        put_bounded(self._sent, to, (now, sent_bytes), self.config.limits.max_peers)
+        return states
+
+    def _has_room(self, to: str, now: float) -> bool:
+        """Whether the last states for a peer fit into its part of `_LINE_SHARE` by now."""
+        if self.state.x.nbytes < _MEASURABLE_BYTES:
+            return True
+        sent_at, sent_bytes = self._sent.get(to, (now, 0))
+        rate = self.state.times.rate(to)
+        if rate == math.inf and self.state.link_policy.takes_turns:
+            return not sent_bytes or now - sent_at >= _UNMEASURED_S
+        return now - sent_at >= sent_bytes * len(self._sent) / _LINE_SHARE / rate
 
     def _compare(self, own: dict[str, Value]) -> None:
         _, *others = self.gossip.live(self.differs)

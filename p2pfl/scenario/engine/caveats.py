@@ -143,8 +143,6 @@ def _idle_node_keys(trace: Trace) -> Iterator[tuple[str, str]]:
         of_seals = "stop.members stop.sites stop.wait_minutes stop.run_number stop.next_run"
         if scenario.lean:
             yield of_seals, "in a lean simulation"
-        elif not ("seal" in node.model_fields_set or node.stop.members or trace.may_end):
-            yield of_seals, "in the simulator without seal = true"
 
 
 def _of_names(scenario: Scenario) -> Iterator[str]:

@@ -280,8 +280,7 @@ class Director:
         """Make the nodes choose their neighbours anew, by the topology that holds now."""
         text = self._topologies[-1].new_topology if self._topologies else None
         rule, node = self._rules[text or self._scenario.topology], self._scenario.node
-        repairs = node.repair_topology and "repair_topology" in node.model_fields_set
-        self._stage.rewire(rule, repairs=repairs)
+        self._stage.rewire(rule, repairs=node.repair_topology)
         return rule
 
     def _mark_attack(self) -> None:

@@ -154,7 +154,7 @@ class Simulation:
         config, create = _node_config(scenario), None
         if not callable(learners):  # loading a model may take threads
             create = outside()(partial(learners.of_node, needs_cues=are_few))
-            if learners.may_end:  # as on devices; on a thin line, statuses put the end off
+            if learners.may_end:  # also if it is lean
                 config = config.model_copy(update={"seal": True, "status": config.status})
         self.world = World(
             seed=scenario.seed,
@@ -222,8 +222,8 @@ class Simulation:
 def _node_config(scenario: Scenario) -> NodeConfig:
     node = common_config(scenario)
     changes: dict[str, Any] = {"swarm": SWARM}
-    if "rest_s" not in node.train.model_fields_set:
-        changes["train"] = node.train.model_copy(update={"rest_s": 0.0})
+    if not scenario.lean:  # a `World` has these two only if they are set
+        changes |= {"seal": node.seal, "status": node.status}
     if scenario.byzantine and node.gossip.codec == AUTO:  # attacks forge and read whole models
         changes["gossip"] = node.gossip.model_copy(update={"codec": "float32"})
     return node.model_copy(update=changes)
