@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -92,11 +93,21 @@ def peers(
 
     layout = None if task is None else layout_of(task, swarm)
     credentials = observer(**keys)
-    own, rows = own_keys(swarm), []
-    for seen in system.run(browse(seconds, interfaces)):
+    own = own_keys(swarm)
+
+    async def row_of(seen: PeerAnnouncement) -> dict[str, str]:
         held = credentials or own.for_announced(seen)
+        if held is None and swarm and seen.is_keyed:
+            held = own.only()
         row = _peer(seen, swarm if held is None else keyed_name(held.tag), layout)
-        rows.append(row | {"swarm": own.swarm_name(seen) or row["swarm"]})
+        if held and swarm and (why := await _key_or_name_differs(seen, swarm, held)):
+            row["compatible"] = f"no: {why}"
+        return row | {"swarm": own.swarm_name(seen) or row["swarm"]}
+
+    async def look() -> list[dict[str, str]]:
+        return await asyncio.gather(*map(row_of, await browse(seconds, interfaces)))
+
+    rows = system.run(look())
     if as_json:
         echo(json.dumps(rows))
     elif rows:
@@ -106,6 +117,26 @@ def peers(
             f"no node was seen within {seconds:g} s; is one running on this network? "
             "`p2pfl doctor` diagnoses network problems"
         )
+
+
+async def _key_or_name_differs(seen: PeerAnnouncement, swarm: str, held: Credentials) -> str:
+    """Describe a node that has only one of a closed swarm's key and name; empty for any other."""
+    from p2pfl.core.membership.naming import name_tag
+    from p2pfl.lan.discovery.announcement import keyed_name
+    from p2pfl.lan.transport.status_request import request_statuses
+
+    has_name, has_key = seen.name_tag == name_tag(swarm), seen.swarm == keyed_name(held.tag)
+    if has_name == has_key:
+        return ""
+    if has_name:
+        return "its swarm has this name, but another key; `p2pfl pair` joins the two"
+    # only the node can tell its swarm's name, and release 0.17 announces not even a tag of it
+    replies = await request_statuses(seen.addresses, held)
+    theirs = next((one.text("swarm") for one in replies if one.text("node") == seen.node), None)
+    if theirs is None:
+        return "it has this key, but another swarm name" if seen.name_tag else ""
+    why = f"it has this key, but its swarm is named '{theirs}'"
+    return "" if theirs == swarm else one_line(why)
 
 
 def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict[str, str]:

@@ -22,6 +22,7 @@ from click.testing import CliRunner
 
 from p2pfl import start_node
 from p2pfl.cli import cli
+from p2pfl.cli.inspect import _key_or_name_differs
 from p2pfl.core.events import Started
 from p2pfl.core.membership.naming import name_tag
 from p2pfl.lan.credentials.certificates import Credentials, issue
@@ -210,7 +211,7 @@ async def test_the_doctor_distinguishes_open_from_keyed_nodes() -> None:
         assert "is of a swarm with another key" in finding.text
 
 
-async def test_the_doctor_names_the_same_key_under_another_name_and_the_reverse() -> None:
+async def test_doctor_and_peers_name_the_same_key_under_another_name_and_the_reverse() -> None:
     key = SwarmKey.new()
     mine, swarm = Credentials.observer(key), keyed_name(key.tag)
 
@@ -224,8 +225,12 @@ async def test_the_doctor_names_the_same_key_under_another_name_and_the_reverse(
         assert re.match("wrong.*is named 'shop', not 'shopp'", await examined(peer, "shopp"))
         *_, given = await site_findings([server.address], mine, name="shopp")
         assert "is named 'shop', not 'shopp'" in given.text
+        assert await _key_or_name_differs(peer, "shop", mine) == ""
+        assert "is named 'shop'" in await _key_or_name_differs(peer, "shopp", mine)
     peer = replace(peer, swarm=keyed_name("0" * 16), name_tag=name_tag("shop"))
     assert re.match("wrong.*another key.*two swarms named 'shop'", await examined(peer, "shop"))
+    assert "this name, but another key" in await _key_or_name_differs(peer, "shop", mine)
+    assert await _key_or_name_differs(peer, "attic", mine) == ""
     assert (await examined(peer, "attic")).startswith("info")
     ours = StatusReply("", "node", {"keys": {"locked_out": {peer.node: "laptop"}}})
     assert re.match("info.*is locked out", await examined(peer, "shop", ours))
