@@ -93,12 +93,18 @@ def replace_users_ring(swarm: str, ring: Ring) -> None:
 def update_users_ring(swarm: str, ring: Ring, device: str) -> None:
     """Keep this user's ring as current as a node's, if both are of the same swarm.
 
-    It lists no node of this `device`: those can read it, and would pile up with every trial run.
+    Nodes of this `device` would pile up with every trial run, so they enter it only with a new key.
+    Then they must, since another node takes that key with this list, and passes both on.
     """
-    stored = users_ring(swarm)
-    others = {node: one for node, one in ring.members.items() if one.device != device}
-    new = ring.model_copy(update={"members": others})
-    if stored is not None and stored != new and ring.covers(stored):
+    if (stored := users_ring(swarm)) is None:
+        return
+    members = {
+        node: one
+        for node, one in ring.members.items()
+        if one.device != device or node in stored.members or ring.secret != stored.secret
+    }
+    new = ring.model_copy(update={"members": members})
+    if stored != new and ring.covers(stored):
         with suppress(ConfigError):
             _update(swarm, lambda now: new if now is None or ring.covers(now) else now)
 
@@ -117,12 +123,12 @@ def save_redeemed(code: SwarmKey, invitation: Invitation) -> None:
         write_private(_code_path(code), invitation.text)
 
 
-def device_mark(ring: Ring) -> str:
-    """Return what one user's nodes on one machine have in common, within one swarm."""
+def device_mark(swarm: str) -> str:
+    """Return what one user's nodes on one machine have in common, whichever keys they know."""
     home = ""
     with suppress(StateError):
         home = str(_users_states())
-    words = ring.made[0], socket.gethostname(), home, uuid.getnode()
+    words = swarm, socket.gethostname(), home, uuid.getnode()
     return hashlib.sha256(repr(words).encode()).hexdigest()[:16]
 
 

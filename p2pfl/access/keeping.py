@@ -56,7 +56,7 @@ class Keys:
         *,
         is_study: bool,
     ) -> None:
-        own = Member(name=config.name, device=files.device_mark(ring), has_key=True)
+        own = Member(name=config.name, device=files.device_mark(config.swarm), has_key=True)
         self.holder = KeyHolder(credentials.node, own, ring)
         self.codes = GivenCodes()
         self.refusal = _why_key_stays(config, is_study=is_study)

@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from p2pfl.access import files
-from p2pfl.access.ring import LockOut, Ring
+from p2pfl.access.ring import LockOut, Member, Ring
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.keys import SwarmKey
 from tests.access.devices import KEY
@@ -114,3 +114,20 @@ async def test_a_user_without_a_writable_home_gets_a_key_for_the_one_node(device
     tag = await tag_after(devices, "anna")
     assert "this user's other nodes lack this key" in caplog.text
     assert tag is not None and await tag_after(devices, "anna") == tag
+
+
+def test_the_users_ring_lists_this_devices_nodes_only_from_a_change_of_key_on():
+    here, ring = "d" * 16, files.made_users_ring("shop")
+    sleeper, trial = ({digit * 32: Member(name="anna", device=here)} for digit in "ab")
+    files.update_users_ring("shop", ring := ring.with_members(sleeper), here)
+    assert not files.users_ring("shop").members
+    files.update_users_ring("shop", ring := ring.changed(LATER, sleeper, {}), here)
+    files.update_users_ring("shop", ring.with_members(trial), here)
+    assert files.users_ring("shop").members == sleeper
+
+
+async def test_one_users_nodes_are_one_device_whichever_key_they_were_given(devices):
+    await devices.start("first")
+    await devices.start("later", key=LATER.text)
+    marks = {one.device for name in devices.nodes for one in devices.ring(name).members.values()}
+    assert len(marks) == 1
