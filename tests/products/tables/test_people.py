@@ -79,7 +79,9 @@ def test_names_tell_the_people_where_no_column_is_called_so(in_study, tmp_path):
 
 
 def test_a_category_with_a_level_for_each_person_gets_no_buckets():
-    one = site(visits(k=lambda at: f"x{at}"))
+    rows = visits(k=lambda at: f"x{at}")
+    rows[0]["k"] = "a slip"
+    one = site(rows)
     assert "k" in one.table.left_out
     assert not any(column.bucket_count for column in fit_spec([one.summary]).columns)
 

@@ -49,13 +49,12 @@ class RowMemory:
             return False
         if self.summarized.size and len(people.ids) > len(self.people.ids):
             return False  # it has counted rows, and may name what only one person has
-        if not self.summarized.size and summary.pack() == self.summary.pack():
+        # one that was recovered from the published documents lacks the names of ignored columns
+        summary, earlier = summary.naming_only(()), self.summary.naming_only(())
+        if not self.summarized.size and summary.pack() == earlier.pack():
             return False  # it gives nothing away, and makes the rows known again
-        outline = summary.withheld().model_copy(update={"rows": self.summary.rows})
-        return (
-            0 < self.changed_people(hashes, people) < CELL_ROWS
-            and outline == self.summary.withheld()
-        )
+        outline = summary.withheld().model_copy(update={"rows": earlier.rows})
+        return 0 < self.changed_people(hashes, people) < CELL_ROWS and outline == earlier.withheld()
 
     def changed_people(self, hashes: Hashes, people: People) -> int:
         """In how many people these rows differ from the summary's, as far as that is sure."""

@@ -211,7 +211,9 @@ class Site:
         self.summary = self._summarize(self.table)
         self._summarized = holdout.with_labels(table, hashes), table.people
         if memory.summary is not None and memory.stands_for(self.summary, *self._summarized):
-            self.summary, self._summarized = memory.summary, (memory.summarized, memory.people)
+            names = {"left_out": self.summary.left_out, "reasons": self.summary.reasons}
+            self.summary = memory.summary.model_copy(update=names)
+            self._summarized = memory.summarized, memory.people
             if not memory.summarized.size:
                 log.warning(
                     "the rows of the published statistics are not known, so those stay until the "

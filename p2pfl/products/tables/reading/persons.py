@@ -129,7 +129,8 @@ def _is_marked(column: Column) -> bool:
 
 def _is_alias(column: Categories, people: People) -> bool:
     known = ~column.is_missing
-    if not (people.ids and _VALUES_MIN <= len(column.levels) <= people.count(known)):
+    # a person may have moved, or be spelt in two ways
+    if not (people.ids and _VALUES_MIN <= len(column.levels) <= 2 * people.count(known)):
         return False
     is_single = people.take(known).counts(column.codes[known], len(column.levels)) == 1
     return bool(column.counts[is_single].sum() > _ALIAS_SHARE * known.sum())
