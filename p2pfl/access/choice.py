@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.access import files
@@ -18,15 +18,8 @@ from p2pfl.support.text import one_line
 log = logging.getLogger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class Pairing:
-    """A start was given a code; `ring` came with it, unless the code was redeemed earlier."""
-
-    ring: Ring | None = None
-
-
 def choose(
-    config: DeviceConfig, given: Access, path: Path, pairing: Pairing | None = None
+    config: DeviceConfig, given: Access, path: Path, paired: Ring | None = None
 ) -> tuple[Access, Ring | None]:
     """Return a node's access, and its ring if it has a key.
 
@@ -36,6 +29,7 @@ def choose(
     Args:
         given: the key or certificate of the options or of an invitation; may be empty.
         path: the state directory, which is not changed.
+        paired: the ring that a pairing code has brought.
 
     Raises:
         ConfigError: the options contradict each other.
@@ -49,11 +43,16 @@ def choose(
     if before == "open" and given.tag is None and config.open is None:
         raise _has_run_open(path)
     own = files.node_ring(path) if before == "key" else None
-    users = (pairing and pairing.ring) or files.users_ring(config.swarm)
+    users = files.users_ring(config.swarm)
     if (key := given.swarm_key) is None:
         ring = own or users or files.made_users_ring(config.swarm)
     else:
-        ring = next((one for one in (own, users) if one and one.knows(key)), None) or Ring.of(key)
+        knowing = (one for one in (own, paired, users) if one and one.knows(key))
+        ring = next(knowing, Ring.of(key))
+        if key.secret.hex() not in ring.made:
+            # A merge has made it, and a ring forgets such a key when it is replaced. The same
+            # command would then return to it.
+            ring = ring.model_copy(update={"made": (*ring.made, key.secret.hex())})
     node = node_of(path) if path.is_dir() else ""
     if users is not None and users.follows(ring) and node not in users.locked_out:
         ring = users
@@ -66,13 +65,33 @@ def choose(
         if not config.change_protection:
             raise dispute_error(ring)
         ring = ring.settled()
-    if key is not None and key != ring.key and pairing is None:
+    if key is not None and key != ring.key and paired is None:
         log.warning(
             "the given key %s was replaced in this swarm; the node uses the later key %s",
             *(key.tag, ring.key.tag),
         )
-    is_successor = own is not None and (ring.covers(own) or (bool(pairing) and _was_alone(own)))
+    # a node that takes no rings does not know who else has its key
+    may_leave = paired is not None and config.shares_decisions and config.roster is None
+    is_successor = own is not None and (ring.covers(own) or (may_leave and _was_alone(own, config)))
     return Access(ring.key, tag=ring.key.tag, is_successor=is_successor), ring
+
+
+def tell_further_nodes(config: DeviceConfig, ring: Ring, path: Path, *, is_paired: bool) -> None:
+    """Change this user's ring for a start that has been allowed, before the node saves its own.
+
+    A code gives its key to the user's further nodes, unless that takes them out of a swarm with
+    other devices unasked. A key that the user has replaced by hand is given to no further node.
+    """
+    users = files.users_ring(config.swarm)
+    if users is not None and (users.covers(ring) or ring.covers(users)):
+        return  # one swarm, whose changes the running node passes on
+    if is_paired:
+        if users is None or config.change_protection or _was_alone(users, config):
+            files.replace_users_ring(config.swarm, ring)
+    elif users is not None and config.change_protection:
+        with suppress(ConfigError):
+            if (left := files.node_ring(path)) is not None and left.knows(users.key):
+                files.forget_users_ring(config.swarm)
 
 
 def dispute_error(ring: Ring) -> ProtectionError:
@@ -103,7 +122,7 @@ def _has_run_open(path: Path) -> ProtectionError:
     )
 
 
-def _was_alone(ring: Ring) -> bool:
+def _was_alone(ring: Ring, config: DeviceConfig) -> bool:
     """Whether no other device has had the key, so that leaving it drops no protection."""
     devices = {member.device for member in ring.members.values()}
-    return len(devices) == 1 and "" not in devices and not ring.locked_out
+    return devices <= {files.device_mark(config.swarm)} and not ring.locked_out

@@ -3,8 +3,6 @@
 STATE_DIR/keyring.json          a node's own
 USER_STATES/SWARM/.keyring.json that of this user's further nodes and commands; it is the key
                                 that a node has made, or has got for a pairing code
-USER_STATES/.code-TAG           the invitation that a code has given, so that the same command
-                                can be run again
 """
 
 from __future__ import annotations
@@ -68,7 +66,7 @@ def users_rings() -> dict[Path, Ring]:
     """Return all of this user's rings that can be read, by the folder of their swarm."""
     found = {}
     with suppress(OSError, StateError):
-        for path in sorted(_users_states().glob(f"*/{_USERS_RING}")):
+        for path in sorted(users_states().glob(f"*/{_USERS_RING}")):
             with suppress(ConfigError):
                 if (ring := _read(path)) is not None:
                     found[path.parent] = ring
@@ -90,6 +88,11 @@ def replace_users_ring(swarm: str, ring: Ring) -> None:
     _update(swarm, lambda _: ring, may_be_damaged=True)
 
 
+def forget_users_ring(swarm: str) -> None:
+    """Delete this user's ring for a swarm, so that a further node makes a new key."""
+    _users_path(swarm).unlink(missing_ok=True)
+
+
 def update_users_ring(swarm: str, ring: Ring, device: str) -> None:
     """Keep this user's ring as current as a node's, if both are of the same swarm.
 
@@ -109,25 +112,11 @@ def update_users_ring(swarm: str, ring: Ring, device: str) -> None:
             _update(swarm, lambda now: new if now is None or ring.covers(now) else now)
 
 
-def redeemed(code: SwarmKey) -> Invitation | None:
-    """Return what a code has given this user before, if it has."""
-    try:
-        return Invitation.parse(read_bounded(_code_path(code)).decode())
-    except (OSError, ConfigError, UnicodeDecodeError):
-        return None
-
-
-def save_redeemed(code: SwarmKey, invitation: Invitation) -> None:
-    """Remember what a code has given; without a home, it is good for this start only."""
-    with suppress(OSError, StateError):
-        write_private(_code_path(code), invitation.text)
-
-
 def device_mark(swarm: str) -> str:
     """Return what one user's nodes on one machine have in common, whichever keys they know."""
     home = ""
     with suppress(StateError):
-        home = str(_users_states())
+        home = str(users_states())
     words = swarm, socket.gethostname(), home, uuid.getnode()
     return hashlib.sha256(repr(words).encode()).hexdigest()[:16]
 
@@ -171,13 +160,10 @@ def _read(path: Path) -> Ring | None:
     return ring
 
 
-def _users_states() -> Path:
+def users_states() -> Path:
+    """Return this user's folder of states; raises `StateError` without a home."""
     return default_path("any", "any").parent.parent
 
 
 def _users_path(swarm: str) -> Path:
     return default_path(swarm, "any").with_name(_USERS_RING)
-
-
-def _code_path(code: SwarmKey) -> Path:
-    return _users_states() / f".code-{code.tag}"

@@ -11,9 +11,8 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 
-from p2pfl.access import files
+from p2pfl.access import redeemed
 from p2pfl.access.calls import redeem_at
-from p2pfl.access.choice import Pairing
 from p2pfl.access.codes import key_of
 from p2pfl.access.holder import RefusedError
 from p2pfl.access.ring import Ring
@@ -43,26 +42,23 @@ _REFUSALS = {
 }
 
 
-def redeem(code: str, config: DeviceConfig) -> tuple[Invitation, Pairing]:
-    """Get a swarm's invitation and ring for a code, and keep both for this user; blocks.
+def redeem(code: str, config: DeviceConfig) -> tuple[Invitation, Ring]:
+    """Get a swarm's invitation and ring for a code; blocks.
 
     Raises:
         ConfigError: the code is wrong, used or expired, or its node was not found.
     """
     key = key_of(code)
-    if (invitation := files.redeemed(key)) is not None:
-        return invitation, Pairing()
-    search = _Search(key, config)
+    return redeemed.once(key, lambda: _run(_Search(key, config)))
+
+
+def _run(search: _Search) -> tuple[Invitation, Ring]:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
-        invitation, ring = system.run(search.run())
-    else:  # as in a notebook
-        with ThreadPoolExecutor(1) as thread:
-            invitation, ring = thread.submit(system.run, search.run()).result()
-    files.replace_users_ring(invitation.swarm, ring)
-    files.save_redeemed(key, invitation)
-    return invitation, Pairing(ring)
+        return system.run(search.run())
+    with ThreadPoolExecutor(1) as thread:  # as in a notebook
+        return thread.submit(system.run, search.run()).result()
 
 
 class _Search:

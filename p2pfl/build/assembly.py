@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 import numpy as np
 
+from p2pfl.access.choice import tell_further_nodes
 from p2pfl.build.key_services import key_services
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.memory_check import estimate_memory
@@ -293,6 +294,7 @@ def _open_state_directory(
         if ready.ring is not None and lasting.credentials is not None:
             from p2pfl.access.keeping import Keys
 
+            tell_further_nodes(config, ready.ring, path, is_paired=ready.is_paired)
             is_study = bool(ready.study)
             lasting.keys = Keys(ready.ring, lasting.credentials, config, path, is_study=is_study)
     if ready.budget is not None:

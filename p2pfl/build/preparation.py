@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 from pydantic import ValidationError
 
 from p2pfl import product_loader
-from p2pfl.access.choice import Pairing, choose
+from p2pfl.access.choice import choose
 from p2pfl.access.codes import is_code
 from p2pfl.access.ring import Ring
 from p2pfl.build.options import TASK_OPTIONS, state_path
@@ -67,6 +67,7 @@ class Prepared:
         denied: node ids given with `--deny`.
         role: what the device brings to the swarm.
         ring: the swarm's keys and members, if it is keyed.
+        is_paired: a code has brought them.
         chosen: explains the choice of state directory to the user; usually empty.
         budget: of a private node; the one thing that is open, until `assemble` ends.
         study: the text that the node's own invitation passes on; empty without a study.
@@ -82,6 +83,7 @@ class Prepared:
     denied: tuple[str, ...]
     role: Role
     ring: Ring | None = None
+    is_paired: bool = False
     chosen: str = ""
     budget: BudgetFile | None = None
     study: str = ""
@@ -134,9 +136,9 @@ def prepare(
     ours = Access.of(
         key=key, key_file=config.key_file, cert=config.cert, swarm_cert=config.swarm_cert
     )
-    invitation = pairing = None
+    invitation = paired = None
     if join is not None:
-        invitation, pairing = _invitation(join, config, ours)
+        invitation, paired = _invitation(join, config, ours)
         if not config.no_data:
             invitation.check_approved(config.study)
         config = invitation.apply_to(config)
@@ -158,7 +160,7 @@ def prepare(
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
     else:
         path = _likely_state_path(config)
-        access, _ = choose(config, ours, path, pairing)
+        access, _ = choose(config, ours, path, paired)
         role = (make_site or products.RosterSite)(config, access, path)
     config = role.config
     check_config(config)  # after the task file, which may register rules and codecs
@@ -189,7 +191,7 @@ def prepare(
         if config.state_dir is None and "name" not in config.model_fields_set:
             path, chosen = device_path(config.swarm, config.name, learner.layout)
             config = config.model_copy(update={"state_dir": str(path)})
-        ours, ring = choose(config, ours, state_path(config), pairing)
+        ours, ring = choose(config, ours, state_path(config), paired)
         on_error.pop_all()
     if getattr(learner, "awaits_data", False):
         when = "node.reload()" if learner.reload_every_s == math.inf else "a reload"
@@ -205,16 +207,15 @@ def prepare(
         denied,
         role,
         ring=ring,
+        is_paired=paired is not None,
         chosen=chosen,
         budget=budget,
         study=invitation.study if invitation else "",
     )
 
 
-def _invitation(
-    join: str, config: DeviceConfig, given: Access
-) -> tuple[Invitation, Pairing | None]:
-    """Read an invitation, or get one for a pairing code."""
+def _invitation(join: str, config: DeviceConfig, given: Access) -> tuple[Invitation, Ring | None]:
+    """Read an invitation, or get one and the swarm's ring for a pairing code."""
     if is_code(join):
         from p2pfl.access.pairing import redeem
 

@@ -10,7 +10,11 @@ import pytest
 
 import p2pfl
 from p2pfl.access import codes, files
+from p2pfl.access.holder import KeyHolder
+from p2pfl.access.pairing import redeem
+from p2pfl.access.ring import Ring
 from p2pfl.errors import ConfigError, ProtectionError
+from p2pfl.lan.credentials.keys import SwarmKey
 from tests.access.devices import KEY, come_true
 
 
@@ -99,3 +103,68 @@ async def test_two_swarms_of_one_name_say_how_to_become_one(devices):
     await come_true(lambda: all("train apart" in devices.warnings(one) for one in devices.nodes))
     assert f"`p2pfl pair --at {devices.folder / 'anna'}` here" in devices.warnings("anna")
     assert "in place of --open" in devices.warnings("clara")
+
+
+async def test_a_refused_pairing_leaves_the_key_of_the_users_further_nodes(devices, monkeypatch):
+    await devices.start("boris", key=None)
+    ours = devices.ring("boris").key
+    with monkeypatch.context() as elsewhere:
+        elsewhere.setattr(files, "device_mark", lambda _: "d" * 16)
+        await devices.start("dora", "boris", key=ours.text)
+    await come_true(lambda: len(files.users_ring("shop").members) == 1)
+    await devices.nodes["boris"].stop()
+    await devices.start("anna")
+    code = await devices.code("anna")
+    with pytest.raises(ProtectionError, match="--change-protection"):
+        await devices.start("boris", "anna", join=code)
+    await devices.start("clara", "anna", join=code)
+    assert (devices.ring("clara").key, files.users_ring("shop").key) == (KEY, ours)
+    await devices.start("boris", "anna", join=code, change_protection=True)
+    assert files.users_ring("shop").key == KEY
+
+
+async def test_a_sleepers_code_does_not_bring_back_a_replaced_key(devices, monkeypatch):
+    monkeypatch.setattr(KeyHolder, "follow", lambda *_: None)  # the sleeper has another home
+    await devices.start("sleeper")
+    later = Ring.of(KEY).changed(SwarmKey.new(), (), {})
+    files.replace_users_ring("shop", later)
+    await devices.start("boris", "sleeper", join=await devices.code("sleeper"))
+    assert files.users_ring("shop").key == devices.ring("boris").key == later.key
+
+
+async def test_the_same_command_does_not_return_to_a_key_that_a_merge_had_made(devices):
+    first, second = (Ring.of(KEY).changed(SwarmKey.new(), (), {}) for _ in range(2))
+    files.replace_users_ring("shop", first.merged(second, "", SwarmKey.new))
+    await devices.start("anna", key=None)
+    code = await devices.code("anna")
+    boris = await devices.start("boris", "anna", join=code)
+    await come_true(lambda: len(devices.ring("anna").made) == 4)
+    await devices.lock_out("anna")
+    await come_true(lambda: devices.ring("boris").key == devices.ring("anna").key)
+    await boris.stop()
+    await devices.start("boris", join=code)
+    assert devices.ring("boris").key == devices.ring("anna").key
+
+
+async def test_a_robust_node_is_asked_first_since_it_knows_no_list(devices):
+    robust = {"fault_model": "byzantine"}
+    await (await devices.start("boris", key=None, **robust)).stop()
+    await devices.start("anna")
+    with pytest.raises(ProtectionError, match="--change-protection"):
+        await devices.start("boris", "anna", join=await devices.code("anna"), **robust)
+
+
+async def test_two_starts_of_one_user_share_a_code(devices):
+    anna = await devices.start("anna")
+    code = await devices.code("anna")
+    config = p2pfl.DeviceConfig(task="digits-linear", mdns=False, peers=(anna.address,))
+    both = await asyncio.gather(*(asyncio.to_thread(redeem, code, config) for _ in range(2)))
+    assert [ring.key for _, ring in both] == [KEY, KEY]
+
+
+async def test_a_key_that_was_replaced_by_hand_reaches_no_further_node(devices):
+    await (await devices.start("anna", key=None)).stop()
+    lost = devices.ring("anna").key
+    await devices.start("anna", change_protection=True)
+    await devices.start("further", key=None)
+    assert devices.ring("further").key not in (lost, KEY)
