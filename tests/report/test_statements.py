@@ -94,7 +94,7 @@ def test_a_description_does_not_tell_how_few_rows_have_a_class_or_lack_a_value()
         rows = [{"state": "well", "ward": f"w{at % 2}"} for at in range(100)]
         rows[:few] = [{"state": "ill", "ward": ""}] * few
         one = site(rows, ignore=())
-        found = describe_rows(one.summary, fit_spec([one.summary]))
+        found = describe_rows(one.summary, fit_spec([one.summary]), one.table)
         assert len(found.columns[0].levels) == 1
         told.add((*found.classes.values(), found.columns[0].missing))
     assert told == {(5, 95, 5)}
@@ -102,7 +102,7 @@ def test_a_description_does_not_tell_how_few_rows_have_a_class_or_lack_a_value()
 
 def described(rows):
     one = site(rows, ignore=())
-    return describe_rows(one.summary, fit_spec([one.summary]))
+    return describe_rows(one.summary, fit_spec([one.summary]), one.table)
 
 
 @pytest.mark.parametrize(("usual", "rare"), [(1, 0), (0, 1), (1, 2), (0, 37.5)])
@@ -123,8 +123,9 @@ def test_a_rare_level_cannot_be_counted_beside_many_missing_values():
 
 def test_a_class_of_the_study_that_a_site_lacks_gets_no_rows():
     spec = fit_spec([site(patients(300, severe=True)).summary])
-    summary = site(patients(200)).summary
-    found = describe_rows(outlined_summary(spec, summary), spec)
+    one = site(patients(200))
+    summary = one.summary
+    found = describe_rows(outlined_summary(spec, summary), spec, one.table)
     assert len(spec.classes) == 3
     assert {spec.classes[at]: rows for at, rows in found.classes.items()} == summary.label.levels
 
