@@ -70,6 +70,8 @@ RULES = {
     "gain-cap": Switch(names={"p2pfl.updates.rules.local.gain._CAP_OF_FEW": math.inf}),
     "beta-by-size": _train("momentum=0.9"),
     "clip": _core("update.momentum.JUMP", math.inf),
+    "trust": _core("update.trust.TRUST_RATIO", math.inf),
+    "guard": _core("update.guard.SPIKE", math.inf),
     "fresh-models": _core("update.momentum.FRESH_RATE", 0),
     "stale-models": _core("update.momentum.FRESH_WEIGHT", 1e-9),
     "plain-sgd": Switch(names={"p2pfl.learning.numpy_learner.NumpyLearner.is_plain_sgd": False}),

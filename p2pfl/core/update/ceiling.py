@@ -7,7 +7,8 @@ lifts a rate only up to the ceiling of its optimizer, and never lowers one:
     beta <= max(1 - 1 / headroom, 0)        headroom = ceiling / the highest rate so far
 
 The ceilings are for losses of the usual scale; `benchmarks/harm.py --mode long` tests them. Plain
-SGD has none, since it would lose much of the momentum's gain at its usual rates.
+SGD needs none, since `trust.py` bounds it. That does not suffice for an optimizer with a momentum
+of its own, whose updates grow too smoothly to count as spikes.
 """
 
 from __future__ import annotations

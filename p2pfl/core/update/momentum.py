@@ -1,12 +1,13 @@
 """Quasi-global momentum: an estimate of the swarm's descent direction that needs no traffic.
 
 Lin, Karimireddy, Stich, Jaggi: Quasi-Global Momentum, ICML 2021, arXiv:2102.04761, algorithm 1,
-with four additions:
+with five additions:
 - It learns faster while the model is fresh (`FRESH_RATE`). At the paper's rate of 1 - beta it takes
   1 / (1 - beta)^2 updates to build up, which is a hundred among ten nodes.
 - It stops when the node no longer mixes (`UNMIXED_CYCLES`).
 - Movement is clipped (`JUMP`). Mixing after an absence makes the weights jump, and momentum along
   jumps lets models diverge where the loss is flat.
+- It moves each array by at most a share of that array's norm (`trust.py`).
 - A value that the user's steps leave alone, as in a frozen layer, gets none (`UNMOVED`).
 
 Arrays are replaced or dropped, never cleared in place: the worker thread may still be reading them.
@@ -154,6 +155,7 @@ class MomentumUpdate:
         rates: eta K, at the highest level (`schedule.py`); at 0, m does not learn.
         own: bounds both; without it, the correction does not learn.
         update_norm: takes the place of the delta's.
+        bound: shortens a chunk of beta m, given its place and its weights.
     """
 
     def __init__(
@@ -163,12 +165,14 @@ class MomentumUpdate:
         correction: CorrectionUpdate | None,
         update_norm: float | None = None,
         own: OwnSteps | None = None,
+        bound: Callable[[slice, Vector, Vector], None] | None = None,
     ) -> None:
         self._owner = owner
         self._rates = rates if owner.beta else 0.0
         self._correction = correction
         self._update_norm = update_norm
         self._own = own
+        self._bound = bound
         if self._rates and owner.drift is None and owner.base.keeps_flows:
             blank = zeros(owner.base.weights.size, is_halved=owner.is_halved)
             owner.drift = blank if correction is None else correction.term.copy()
@@ -209,6 +213,8 @@ class MomentumUpdate:
         moved *= np.float32(clip * owner.beta * rate / self._rates)
         momentum *= np.float32(1 - rate)
         momentum -= moved
+        if self._bound is not None:
+            self._bound(at, momentum, owner.base.weights[at])
 
 
 class Momentum(Stage):
@@ -235,7 +241,7 @@ class Momentum(Stage):
         self.estimate = estimate
         self._beta_among = beta_among
         self._is_plain_sgd = is_plain_sgd
-        self.mixed_weight = self._peers_steps = 0.0
+        self.mixed_weight = self._own_steps = self._peers_steps = 0.0
         self.ignore_mixes(0)
 
     @property
@@ -248,6 +254,11 @@ class Momentum(Stage):
         """By how much it lengthens the steps at present, where gradients agree; else 1."""
         is_acting = self.estimate.drift is not None and self._unmixed_cycles < UNMIXED_CYCLES
         return 1 / (1 - self.estimate.beta) if is_acting else 1.0
+
+    @property
+    def slowness(self) -> float:
+        """How many steps the peers take for one of this node; at least 1."""
+        return max(self._peers_steps / self._own_steps, 1.0) if self._own_steps else 1.0
 
     def ignore_mixes(self, mixes: int) -> None:
         """Count only the mixes after so many."""
@@ -276,6 +287,8 @@ class Momentum(Stage):
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """Note the own K."""
+        if steps:
+            self._own_steps = smoothed(self._own_steps, steps)
         if not self._is_plain_sgd:
             self.estimate.steps = max(steps, self._peers_steps)
 

@@ -17,6 +17,10 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.update.norm_layers import BatchNorms, NormLayers, correction_towards
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 
+MOMENTUM_MIN = 0.3
+"""Of corrected layers. The flows show a member's batches only as fast as its running statistics
+follow them, and with a momentum of None those come to a halt. Even at torch's 0.1 they lag behind
+weights that the swarm's momentum moves, which shows where the inputs have large means."""
 _SCALE_MAX = 4
 """Keeps the swarm's deviation positive, whatever the flows were."""
 _FIRST_GRADIENTS = 20
@@ -110,11 +114,12 @@ class NormControl:
         found = norms.take_statistics()[1]
         own = found if plan.deviations is None else self.deviations_after(plan.deviations)
         # at the pace of the running statistics, which forget all but e^-3 in their warm-up
-        rate = -math.expm1(-3 * plan.steps / self.layers.warm_up_batches)
+        rate = -math.expm1(-plan.steps * max(3 / self.layers.warm_up_batches, MOMENTUM_MIN))
         own = np.where(np.isfinite(own), own, found)
         with np.errstate(all="ignore"):  # the training may have diverged
             own = np.where(np.isfinite(found), own + rate * (found - own), own)
         self._deviations, self._followed = own, plan
+        norms.momentum_min = MOMENTUM_MIN
         norms.correct_by(correction_by(offsets, own))
 
 

@@ -42,6 +42,8 @@ class BatchNorms(Protocol):
     channels: list[int]
     is_bypassed: bool
     """`take_statistics` has found that a layer trains without the correction that was set."""
+    momentum_min: float
+    """While corrected, the running statistics take at least this share of each batch's."""
 
     def apply(self) -> None:
         """Measure their batches until `take_statistics`, and correct them after `correct_by`."""

@@ -5,8 +5,9 @@ A cycle has K local steps at the learning rate eta:
     1. `push`     each step also subtracts eta (beta m + c): the momentum and the correction
     2. `scale`    the learner returns its movement, delta; the stages choose factors, and
                   delta *= share
-    3. `add`      x += delta, while exchanges go on adding flows to x; in the same pass (`base.py`),
-                  m and c learn from all that has moved x since the previous cycle
+    3. `add`      a spike is shortened (`trust.py`); then x += delta, while exchanges go on adding
+                  flows to x; in the same pass (`base.py`), m and c learn from all that has moved x
+                  since the previous cycle
 
 `Trainer` runs the cycle. An update is dropped if the weights were replaced while it was computed.
 
@@ -18,8 +19,9 @@ A cycle has K local steps at the learning rate eta:
 from __future__ import annotations
 
 import math
-from collections.abc import Generator, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
@@ -35,6 +37,7 @@ from p2pfl.core.update.momentum import Momentum, MomentumUpdate, OwnSteps, Quasi
 from p2pfl.core.update.sample_weighting import DataShare
 from p2pfl.core.update.schedule import Schedule, SharedSchedule
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
+from p2pfl.core.update.trust import Trust
 from p2pfl.core.wire.messages import Body, Packet
 
 if TYPE_CHECKING:
@@ -56,6 +59,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
     is_shared, limit = config.shares_schedule, config.limits.max_peers
 
     ceiling = Ceiling()
+    chooses_beta = config.momentum > 0 and not (config.is_momentum_set or learner.is_game)
 
     def beta_among(members: int) -> float:
         if config.is_momentum_set:
@@ -72,6 +76,8 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         # beta and m: steps go on in the direction in which the swarm has moved
         momentum=Momentum(estimate, None, beta_among, is_plain_sgd=learner.is_plain_sgd),
         ceiling=ceiling,
+        # m and share: the momentum and spikes move the weights by at most a share of their norm
+        trust=Trust(learner.layout) if chooses_beta else None,
         # c: steps stop doing what mixing keeps undoing
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
@@ -102,6 +108,7 @@ class UpdateRule:
         schedule: is there even when it is not shared, since it keeps m and c bounded.
         momentum: is there even when it is off, since the correction learns in its pass.
         ceiling: bounds the momentum's beta, unless the user has set that.
+        trust: bounds m and spikes, unless the user has set beta.
         factors: of the latest update.
     """
 
@@ -109,11 +116,13 @@ class UpdateRule:
     schedule: Schedule = field(default_factory=Schedule)
     momentum: Momentum
     ceiling: Ceiling = field(default_factory=Ceiling)
+    trust: Trust | None = None
     correction: DriftCorrection | None = None
     shared_moments: SharedMoments | None = None
     batch_norm: BatchNormStage | None = None
     factors: Factors = field(default_factory=Factors)
     _resets: int = 0
+    _steps: int = 1
     _push: Estimate | None = None
     _pushed: float | None = None
 
@@ -158,7 +167,7 @@ class UpdateRule:
         headroom: float = math.inf,
     ) -> None:
         """Record an `Update`, before `scale`; drop an m and c learnt far below its rate."""
-        self._pushed = pushed
+        self._steps, self._pushed = steps, pushed
         if self.schedule.on_update(steps, learning_rate):
             self.momentum.estimate.reset()
             if self.correction is not None:
@@ -191,9 +200,18 @@ class UpdateRule:
             mixes: how many exchanges have changed x.
         """
         estimate, correction, resets = self.momentum.estimate, self.correction, self._resets
+        m_learns = self.momentum.end_cycle(mixes)
+        if self.trust is not None and not m_learns:
+            self.trust.guard.forget_updates()
+        elif self.trust is not None:
+            rate = share * self.schedule.own.rate
+            kept = yield from self.trust.admitted(x, delta, rate, self._steps)
+            if resets != self._resets:  # the weights were replaced meanwhile
+                return 0.0
+            if kept < 1:
+                delta, share = _Scaled(delta, kept), share * kept
         if self.batch_norm is not None:
             self.batch_norm.on_added(delta)
-        m_learns = self.momentum.end_cycle(mixes)
         of_correction = None if correction is None else correction.begin_update(rates * share)
         if not estimate.beta:
             estimate.drift = None
@@ -202,11 +220,21 @@ class UpdateRule:
         own, self._push = OwnSteps(self._push, pushed, own_rates, share), None
         learning = None
         if of_correction is not None or (estimate.beta and (mixes or estimate.base.keeps_flows)):
-            learning = MomentumUpdate(estimate, rates if m_learns else 0.0, of_correction, own=own)
+            learning = MomentumUpdate(
+                estimate, rates if m_learns else 0.0, of_correction, own=own, bound=self._bound()
+            )
         norm = yield from estimate.base.add(x, delta, learning)
         if resets != self._resets:
             estimate.reset()
         return norm
+
+    def _bound(self) -> Callable[[slice, Vector, Vector], None] | None:
+        """The trust ratio for steps at the highest level.
+
+        A slow node's step must keep up with several of its peers', so it may go that much farther.
+        """
+        rate = self.factors.rate * self.schedule.own.rate / self.momentum.slowness
+        return None if self.trust is None else partial(self.trust.bound, rate)
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:
         """See `Stage`."""
@@ -217,6 +245,8 @@ class UpdateRule:
         """Start anew after the weights were replaced."""
         self._resets += 1
         self.momentum.ignore_mixes(mixes)
+        if self.trust is not None:
+            self.trust.guard.forget_updates()
         for stage in self._stages:
             stage.reset()
 

@@ -55,6 +55,7 @@ class CorrectedNorms:
         self.meter = BatchMeter(layers)
         self.channels = self.meter.channels
         self.is_bypassed = False
+        self.momentum_min = 0.0
 
     def apply(self) -> None:
         """See `BatchNorms`."""
@@ -117,6 +118,7 @@ class CorrectedNorms:
             parts = whole.split_with_sizes(self.channels, 1)
             for one, part in zip(self._corrected, parts, strict=True):
                 one.correction = part.to(one.sums.device, copy=True)
+                one.momentum_min = self.momentum_min
 
 
 class _CorrectedLayer:
@@ -124,6 +126,7 @@ class _CorrectedLayer:
 
     Attributes:
         correction: see `BatchNorms.correct_by`.
+        momentum_min: see `BatchNorms`.
         hooks: closing it takes them off the layer.
         sums: of the means and the variances of its batches, and their number; (3, channels).
         was_transformed: it has run under `torch.func`, which bars the correction's side effects.
@@ -135,6 +138,7 @@ class _CorrectedLayer:
         self._layer = layer
         self.sums = layer.running_mean.new_zeros(3, len(layer.running_mean), dtype=torch.float32)
         self.is_applied = self.was_transformed = self._is_plain = False
+        self.momentum_min = 0.0
         self.hooks = ExitStack()
 
     def apply(self) -> None:
@@ -197,7 +201,7 @@ class _CorrectedLayer:
             self._count(*own)
             for running, found in zip((running_mean, running_var), pooled, strict=True):
                 # `data` leaves the version alone, as torch's own kernel does
-                running.data.copy_(running.to(found).lerp(found, momentum))
+                running.data.copy_(running.to(found).lerp(found, max(momentum, self.momentum_min)))
         return output
 
     def _once_more(self, layer: Any, batch: Tensor) -> Tensor:
@@ -206,8 +210,15 @@ class _CorrectedLayer:
         if layer.track_running_stats and layer.running_mean is not None:
             self._count(*own)
             momentum = 1 / layer.num_batches_tracked if layer.momentum is None else layer.momentum
-            layer.running_mean.data.add_(momentum * (pooled[0] - own[0]))
-            layer.running_var.data.add_(momentum * (pooled[1] - own[1])).relu_()
+            mean, variance = layer.running_mean.data, layer.running_var.data
+            mean.add_(momentum * (pooled[0] - own[0]))
+            variance.add_(momentum * (pooled[1] - own[1])).relu_()
+            if self.momentum_min and (layer.momentum or 0) < self.momentum_min:
+                # the share of the remaining way that makes up the difference
+                rest = 1 - (1 - self.momentum_min) / (1 - momentum)
+                rest = rest.clamp(min=0) if isinstance(rest, Tensor) else rest
+                mean.add_(rest * (pooled[0] - mean))
+                variance.add_(rest * (pooled[1] - variance))
         return output
 
     def _normalised(

@@ -242,6 +242,23 @@ def test_a_pass_that_cannot_be_corrected_runs_plainly_and_is_noticed(way):
     assert norms.is_bypassed
 
 
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch's own, after a graph break
+@pytest.mark.parametrize("way", BOTH_WAYS)
+@pytest.mark.parametrize(("momentum", "share"), [(None, 0.3), (0.01, 0.3), (0.5, 0.5)])
+def test_corrected_statistics_follow_at_least_at_the_least_momentum(way, momentum, share):
+    layer, whole = nn.BatchNorm1d(2, momentum=momentum), nn.BatchNorm1d(2, momentum=1)
+    layer.num_batches_tracked += 1000
+    norms = corrected(layer)
+    norms.momentum_min = 0.3
+    norms.correct_by(CORRECTION)
+    corrected(whole)
+    # torch itself breaks the graph for a momentum of None
+    (layer if way is eager else compiled(layer, fullgraph=momentum is not None))(X), whole(X)
+    assert_near(layer.running_mean, share * whole.running_mean)
+    assert_near(layer.running_var, 1 + share * (whole.running_var - 1))
+    assert layer.momentum == momentum
+
+
 def test_a_clone_by_attributes_is_corrected_and_uses_its_own_parameters():
     corrected(layer := nn.BatchNorm1d(2))
     clone = object.__new__(type(layer))
