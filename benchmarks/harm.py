@@ -16,6 +16,9 @@ virtual time, with the defaults and with the remedies off. A score is an accurac
 100 times R². The worst of many single runs is mostly chance, so losses are repeated on further
 seeds, and only those count as confirmed.
 
+Long runs also draw deep networks with small batches at rates that plain averaging just bears, raw
+columns, BatchNorm at several momenta, a small transformer, and loops with a scaled loss or none.
+
 No task file is dropped. Its served models are scored over the last fifth of the run, and "early"
 over the first; a loss in either is repeated. A "norm" is that of the weights at the end.
 
@@ -42,10 +45,10 @@ import torch
 from _harm.absences import absence, draw_absence
 from _harm.batchnorm import draw_norms, with_norms
 from _harm.draws import draw
-from _harm.gossip_draws import OPTIMIZERS, draw_long
-from _harm.gossip_runs import gossip
+from _harm.gossip_draws import OPTIMIZERS
 from _harm.scripts import scripts_of
 from _harm.weak_members import PLAIN, draw_stalling, draw_starved, weak_member
+from _harm.wide import draw_wide, optimizer_of, run_wide
 from _shared.commit import ROOT, Checkout, checked_out
 from _shared.report import finish, progress, table
 from _shared.results import Figures, Results, difference, digest, join_options, resumable
@@ -63,7 +66,7 @@ REMEDIES_OFF = {
 WEAK_MEMBERS = {"starved": draw_starved, "stalls": draw_stalling}
 FAULTS = {"departure": "absence", **{one: one for one in WEAK_MEMBERS}}
 """Those of --mode absence, each with the mode of its own search."""
-TASK_FILES = {"long": draw_long, "batchnorm": draw_norms, "absence": draw_absence, **WEAK_MEMBERS}
+TASK_FILES = {"long": draw_wide, "batchnorm": draw_norms, "absence": draw_absence, **WEAK_MEMBERS}
 """The modes that draw task files instead of scripts."""
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 GAINS |= {"gain over plain": "beside plain", "own gain": "own accuracy"}
@@ -76,7 +79,7 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     torch.set_flush_denormal(True)
     script, seed = draw(number), 1000 * number + repeat
     if mode == "long":
-        return gossip(draw_long(number), seed, keys)
+        return run_wide(draw_wide(number), seed, keys)
     if mode == "batchnorm":
         return with_norms(draw_norms(number), seed, keys)
     if mode == "absence":
@@ -128,7 +131,7 @@ class Search:
         """Yield the first cells of a row for each script that is not dropped."""
         for number in itertools.count(self._options.first):
             if self._options.optimizers:
-                if draw_long(number).optimizer in self._options.optimizers:
+                if optimizer_of(draw_wide(number)) in self._options.optimizers:
                     yield {"script": number}
             elif self._options.mode in TASK_FILES:
                 yield {"script": number}

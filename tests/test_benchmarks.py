@@ -203,6 +203,17 @@ def test_the_search_for_harm_repeats_a_long_run_that_loses_only_early(command, l
     assert [(row["script"], row["early gain"]) for row in found["repeated"]] == [(1, -5)]
 
 
+def test_long_runs_are_drawn_up_to_the_edge_of_what_trains(load):
+    wide = load("_harm.wide")
+    draws = [wide.draw_wide(number) for number in range(200)]
+    norms = [one for one in draws if isinstance(one, wide.NormDraw)]
+    plain = [one for one in draws if one not in norms]
+    assert ("sgd", 0.3, 6, 8) in {(d.optimizer, d.rate, d.depth, d.batch_size) for d in plain}
+    assert {one.loss_scale for one in plain} == {0.01, 1, 100}
+    assert {one.momentum for one in norms} == {None, 0.01, 0.1, 0.3}
+    assert "raw columns" in {one.inputs for one in norms}
+
+
 def test_a_weak_member_is_compared_with_a_dead_one_and_with_plain_gossip(
     command, load, monkeypatch
 ):

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from _harm.gossip_draws import CYCLE_S, GossipDraw, draw_long
-from _harm.gossip_runs import dealt_rows, scenario_of, scores_of, task_of
+from _harm.gossip_runs import as_raw_columns, dealt_rows, scenario_of, scores_of, task_of
 from _harm.gossip_torch import loop_of
 from _shared.results import Figures
 from torch import nn
@@ -23,13 +23,13 @@ class NormDraw(NamedTuple):
     Attributes:
         inputs: with "cameras", each device has its own brightness and contrast. "raw columns" each
             have a scale of 5 to 40, and a mean of up to 2,000.
-        momentum: of the running statistics.
+        momentum: of the running statistics; None averages all batches.
         bytes_per_s: of each device's line; 0 for no limit.
     """
 
     swarm: GossipDraw
     inputs: str
-    momentum: float
+    momentum: float | None
     bytes_per_s: float
 
     def __str__(self) -> str:
@@ -60,7 +60,7 @@ def draw_norms(number: int) -> NormDraw:
     return NormDraw(swarm, inputs, pick(0.1, 0.1, 0.1, 0.03, 0.01), pick(0, 0, 0, 1e6, 1e5, 2e4))
 
 
-def _with_batchnorm(model: Callable[[], nn.Sequential], momentum: float) -> nn.Module:
+def _with_batchnorm(model: Callable[[], nn.Sequential], momentum: float | None) -> nn.Module:
     layers: list[nn.Module] = []
     for one in model():
         if isinstance(one, nn.ReLU):
@@ -75,8 +75,7 @@ def _seen(draw: NormDraw, x: np.ndarray, owners: np.ndarray) -> np.ndarray:
         level = np.linspace(-1, 1, draw.swarm.devices, dtype=np.float32)[owners, None]
         return x * (1 + level / 2) + level
     if draw.inputs == "raw columns":
-        scales, logs = np.random.default_rng(0).uniform((5, 1), (40, 3.3), (x.shape[1], 2)).T
-        return (x * scales + 10**logs).astype(np.float32)
+        return as_raw_columns(x)
     return x
 
 

@@ -42,6 +42,7 @@ class GossipDraw(NamedTuple):
 
     Attributes:
         framework: "numpy" or "torch" for a task file, or "loop" for a script with torch.
+            "batched" is a torch task with only a rate, whose nodes the simulator steps as one.
         depth: the number of hidden layers, which follow a convnet's two convolutions.
         optimizer: "momentum" is SGD with a momentum of 0.9.
         slowness: factors of `step_s`, device by device.
@@ -51,6 +52,10 @@ class GossipDraw(NamedTuple):
         cycles: of a device, on average.
         is_regression: the model predicts the lower half's brightness from the upper half.
         schedule: "constant", "cosine", "one-cycle" or "steps".
+        is_transformer: one encoder layer reads the image's rows, two at a time.
+        has_raw_columns: each input has a scale of 5 to 40, and a mean of up to 2,000.
+        loss_scale: multiplies a loop's loss, and divides the rate of its SGD.
+        gives_loss: whether a loop tells the node its loss.
     """
 
     framework: str = "numpy"
@@ -69,6 +74,10 @@ class GossipDraw(NamedTuple):
     is_convnet: bool = False
     is_regression: bool = False
     schedule: str = "constant"
+    is_transformer: bool = False
+    has_raw_columns: bool = False
+    loss_scale: float = 1
+    gives_loss: bool = True
 
     @property
     def steps(self) -> int:
@@ -78,6 +87,9 @@ class GossipDraw(NamedTuple):
     def __str__(self) -> str:
         speeds = "unequal " if len(self.slowness) > 1 else ""
         kind = f"{self.framework}{' convnet' * self.is_convnet}{' regression' * self.is_regression}"
+        kind += " transformer" * self.is_transformer + " on raw columns" * self.has_raw_columns
+        kind += f" with {self.loss_scale:g} times the loss" * (self.loss_scale != 1)
+        kind += " that gives no loss" * (not self.gives_loss)
         return (
             f"{kind}, {self.depth} hidden layers; {self.optimizer} {self.rate} {self.schedule}, "
             f"batches of {self.batch_size}; {self.devices} {speeds}devices, {self.split}; "

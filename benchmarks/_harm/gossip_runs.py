@@ -39,6 +39,12 @@ def _regression(x: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return x * is_shown, (brightness - brightness.mean()) / brightness.std()
 
 
+def as_raw_columns(x: np.ndarray) -> np.ndarray:
+    """Give each column a scale of 5 to 40, and a mean of up to 2,000."""
+    scales, logs = np.random.default_rng(0).uniform((5, 1), (40, 3.3), (x.shape[1], 2)).T
+    return (x * scales + 10**logs).astype(np.float32)
+
+
 def task_of(draw: GossipDraw) -> SimpleNamespace:
     """Return the names that the task file would define."""
     widths = 196, *[_WIDTH] * draw.depth, 10
@@ -54,6 +60,8 @@ def task_of(draw: GossipDraw) -> SimpleNamespace:
     data = {"train_data": rows_of("train", _TRAIN_ROWS), "test_data": rows_of("t10k", _TEST_ROWS)}
     if draw.is_regression:
         data = {name: _regression(x) for name, (x, _) in data.items()}
+    if draw.has_raw_columns:
+        data = {name: (as_raw_columns(x), y) for name, (x, y) in data.items()}
     return SimpleNamespace(batch_size=draw.batch_size, **data, **parts)
 
 

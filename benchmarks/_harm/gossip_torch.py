@@ -27,7 +27,21 @@ _OPTIMIZERS = {
 }
 
 
+class _Transformer(nn.Module):
+    def __init__(self, outputs: int) -> None:
+        super().__init__()
+        self.embedding = nn.Linear(28, WIDTH)
+        self.positions = nn.Parameter(torch.zeros(7, WIDTH))
+        self.encoder = nn.TransformerEncoderLayer(WIDTH, 2, WIDTH, dropout=0, batch_first=True)
+        self.head = nn.Linear(WIDTH, outputs)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return self.head(self.encoder(self.embedding(x.view(-1, 7, 28)) + self.positions).mean(1))
+
+
 def _model(draw: GossipDraw) -> nn.Module:
+    if draw.is_transformer:
+        return _Transformer(1 if draw.is_regression else 10)
     layers: list[nn.Module] = []
     if draw.is_convnet:
         layers += [nn.Unflatten(1, (1, 14, 14)), nn.Conv2d(1, 8, 3, 2, 1), nn.ReLU()]
@@ -49,6 +63,10 @@ def _scheduler(draw: GossipDraw, optimizer: optim.Optimizer) -> lr_scheduler.LRS
 
 def torch_parts(draw: GossipDraw) -> dict[str, Any]:
     """Return the names that a task file defines for them."""
+    if draw.framework == "batched":
+        return {"model": partial(_model, draw), "learning_rate": draw.rate}
+    if draw.optimizer in ("sgd", "momentum"):
+        draw = draw._replace(rate=draw.rate / draw.loss_scale)
     make = _OPTIMIZERS[draw.optimizer]
     parts = {
         "model": partial(_model, draw),
@@ -88,12 +106,12 @@ def loop_of(
             for step in count(1):
                 rows = rng.choice(shards[rank], draw.batch_size)
                 optimizer.zero_grad()
-                loss = loss_of(model(x[rows]), y[rows])
+                loss = draw.loss_scale * loss_of(model(x[rows]), y[rows])
                 loss.backward()
                 optimizer.step()
                 if scheduler is not None and step < draw.steps:
                     scheduler.step()
-                swarm.step(loss)
+                swarm.step(loss if draw.gives_loss else None)
                 if step % (report_every or draw.steps // _REPORTS) == 0:
                     report(swarm, model)
 
