@@ -1,7 +1,7 @@
 """An ordinary training loop, joined to a swarm. Each device has some digits, and learns all ten.
 
-python examples/own_loop.py 01234 --wait-for 2     # on one device, or in one terminal
-python examples/own_loop.py 56789 --wait-for 2     # on another
+python examples/own_loop.py 01234 --wait-for 2     # in one terminal
+python examples/own_loop.py 56789 --wait-for 2     # in another; on another device, add --join CODE
 """
 
 import argparse
@@ -43,6 +43,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("mine", nargs="?", default="0123456789", help="this device's digits")
     parser.add_argument("--wait-for", type=int, help="devices that begin together")
+    parser.add_argument("--join", metavar="CODE", help="from `p2pfl pair` on another device")
     parser.add_argument("--interface", action="append", default=[], help="lo, without a network")
     torch.set_num_threads(1)  # faster for so small a model
     train(**vars(parser.parse_args()))

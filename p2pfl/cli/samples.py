@@ -130,6 +130,7 @@ def _show_commands(chosen: _Samples, folder: Path) -> None:
     for site, data in chosen.sites.items():
         where = f"--name {site} --state-dir {states[site]} --members {len(chosen.sites)}"
         echo(f"  p2pfl node {shell.path(folder / data)}{label} --swarm {chosen.swarm} {where}")
+    echo("On another device, give --join CODE from `p2pfl pair` in place of --swarm.")
     model = next(iter(states.values()))
     echo("When they have ended by themselves:")
     echo(f"  p2pfl report {model} --out report.html")

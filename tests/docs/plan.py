@@ -13,6 +13,7 @@ from collections.abc import Mapping
 ELSEWHERE: Mapping[str, str] = {
     r"python3 -m venv |pip install ": "needs a package index",
     r"curl .*:8000/": "needs `p2pfl serve`; the tests of serving send the same",
+    r"cat swarm\.key \| ": "Ctrl-C would end only its shell; test_secret_files.py has a pipe",
     r"\. \.venv/bin/activate": "belongs to the reader's shell",
 }
 """Never run."""

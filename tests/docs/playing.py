@@ -146,7 +146,7 @@ def kind_of(text: str) -> str | None:
     if not text.startswith("p2pfl "):
         return "query"
     words = text.split()[1:]
-    if words[0] == "page" and "--key-file" in words and "--prometheus" not in words:
+    if words[0] == "page" and "--prometheus" not in words:
         return "running"
     if words[0] in QUERIES or ({"--once", "--json"} & set(words) and words[0] == "watch"):
         return "query"

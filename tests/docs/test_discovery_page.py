@@ -49,7 +49,7 @@ def start(name, folder, **options):
 
 async def test_a_foreign_client_finds_a_node_and_reads_its_status(tmp_path):
     name = f"anna-{secrets.token_hex(4)}"
-    async with start(name, tmp_path) as running, aiohttp.ClientSession() as session:
+    async with start(name, tmp_path, open=True) as running, aiohttp.ClientSession() as session:
         found = await find(name)
         assert found.parsed_addresses() == ["127.0.0.1"]
         method, path = quoted_after("without a key,").split()

@@ -2,7 +2,8 @@
 
 Put the same file on every device and start a node there:
 
-    p2pfl node my_task.py --swarm my-swarm
+    p2pfl node my_task.py --swarm my-swarm     on the first, where `p2pfl pair` prints a CODE
+    p2pfl node my_task.py --join CODE          on each further one
 
 As it is, this file learns to tell three made-up clouds of points apart, so that you can try it at
 once. Then make it yours, from top to bottom: the data, the model, and only if you need them the
