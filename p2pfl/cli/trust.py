@@ -359,7 +359,8 @@ def invite(
         return
     if qr if qr is not None else sys.stdout.isatty():
         _print_qr(found.text)
-    echo(f"{who}. On the other device:\n  p2pfl node TASK --join TEXT", err=True)
+    options = "--join TEXT --open" if access == "open" else "--join TEXT"
+    echo(f"{who}. On the other device:\n  p2pfl node TASK {options}", err=True)
 
 
 # --- certificates of nodes -----------------------------------------------------------------------

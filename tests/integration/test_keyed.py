@@ -173,7 +173,7 @@ DAY_S = 86_400.0
         (-3 * DAY_S, "the same", "clock", "set the clocks of both devices"),
         (DAY_S, "the same", "clock", "set the clocks of both devices"),
         (-DAY_S, "another", "foreign", "give both devices the same key"),
-        (-DAY_S, "none", "keyed", "give the same to this command (--key-file"),
+        (-DAY_S, "none", "keyed", "or give this command its key (--key-file"),
     ],
 )
 async def test_the_doctor_tells_a_wrong_clock_another_key_and_none_apart(

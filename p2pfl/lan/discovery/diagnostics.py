@@ -57,6 +57,7 @@ SETTLED_S = 20.0
 
 _MDNS_PORT, _GROUP, _GROUP6 = 5353, "224.0.0.251", "ff02::fb"
 _PROBE = "_p2pfl-probe._tcp.local."
+_PAIR = "run `p2pfl pair` at one device, and start the other's node with `--join CODE`"
 _KEY = "--key-file, in a strict swarm --cert and --state-dir"
 
 FINDINGS = """
@@ -130,11 +131,11 @@ nobody | info | peers | no other node was seen within {seconds:g} s
 other swarm | info | peer | {who} is of another swarm, '{theirs}'
     → if it should learn with this one, start both with --swarm {swarm}
 open swarm | info | peer | {who} is of an open swarm, '{theirs}'
-    → if it should learn with this one, give it the key too
+    → if it should learn with this one, {pair}
 keyed swarm | info | peer | {who} is of a swarm with a key ({theirs}), but no key was given
-    → if it should learn with this one, start both, and this command, with that key ({key})
+    → if it should learn with this one, {pair}; or give this command its key ({key})
 other key | info | peer | {who} is of a swarm with another key ({theirs})
-    → if it should learn with this one, give both devices the same key: `p2pfl key show`
+    → if it should learn with this one, {pair}
 other name | wrong | peer | {who} has this key, but its swarm is named '{theirs}', not '{name}'
     → if they belong together, start both with the same --swarm
 same name | wrong | peer | {who} has another key ({theirs}), so two swarms named '{name}' train
@@ -158,9 +159,9 @@ clock | wrong | {topic} | {why}
     → set the clocks of both devices ({system.set_clock}); in a strict swarm the certificate
     may also have expired: `p2pfl id` there, then `p2pfl cert issue`
 keyed | wrong | {topic} | {why}
-    → it is in a swarm with a key: give the same to this command ({key})
+    → it is in a closed swarm: {pair}; or give this command its key ({key})
 foreign | wrong | {topic} | {why}
-    → give both devices the same key; `p2pfl key show` tells whether they have it
+    → give both devices the same key: {pair}
 proxy | wrong | {topic} | {why}
     → correct that, or list the host in NO_PROXY if it can be reached without the proxy
 lossy | wrong | {topic} | {why}
@@ -211,6 +212,7 @@ def _finding(check: str, *, port: int = 0, **facts: object) -> Finding:
     system = advice(port)
     at_peer = f"on {system.name}: {system.allow_port}; on other systems, ask `p2pfl doctor` there"
     facts |= {"port": port, "system": system, "allow": at_peer, "key": _KEY, "lossy": LOSSY_FIX}
+    facts["pair"] = _PAIR
     return Finding(topic.format(**facts), verdict, text.format(**facts), fix.format(**facts))
 
 

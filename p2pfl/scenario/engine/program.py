@@ -30,7 +30,7 @@ NO_REPORT = "the program has not called swarm.report(accuracy=..., loss=...), so
 
 _OF_DEPLOYMENT = (
     *("bind", "port", "advertise", "peers", "mdns", "interfaces", "state_dir", "tensorboard"),
-    *("key_file", "cert", "swarm_cert", "deny", "deny_list"),
+    *("open", "key_file", "cert", "swarm_cert", "deny", "deny_list"),
 )
 
 
