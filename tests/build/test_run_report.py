@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 async def test_an_open_stream_gets_the_end_and_the_report_before_the_node_exits(tmp_path):
     table = write(tmp_path / "a.csv", patients(300))
     options = {"label": "state", "ignore": "cost", "bind": "127.0.0.1", "mdns": False}
-    options |= {"state_dir": tmp_path / "a", "members": 1, "step_s": 0.01}
+    options |= {"state_dir": tmp_path / "a", "members": 1, "step_s": 0.01, "open": True}
     async with (
         p2pfl.start_node(task=str(table), **options) as node,
         http_client() as client,

@@ -30,13 +30,13 @@ pytestmark = pytest.mark.parametrize(
 
 
 def members(run):
-    """The options of both, with their stored state directories."""
+    """The options of both, with their stored state directories; an open run is closed midway."""
     with ExitStack() as held:
         servers = [held.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in NAMES]
         ports = [server.getsockname()[1] for server in servers]
     return [
         {"name": name, "state_dir": f"epochs/{run}/{name}", "bind": "127.0.0.1", "mdns": False}
-        | {"port": port, "peers": [f"127.0.0.1:{other}"], "wait_minutes": 1}
+        | {"port": port, "peers": [f"127.0.0.1:{other}"], "wait_minutes": 1, "open": False}
         for name, port, other in zip(NAMES, ports, reversed(ports), strict=True)
     ]
 

@@ -72,7 +72,9 @@ async def test_a_node_knows_when_its_data_last_changed(release, monkeypatch, sha
     monkeypatch.setattr(Peering, "search", lambda _: None)  # south's port may be another's by now
     state = Path("gossip/new-data")
     options = {"task": "gossip/task.py", "shard": shard, "state_dir": state, "cycles": 1}
-    async with p2pfl.start_node("stored", bind="127.0.0.1", mdns=False, **options) as node:
+    async with p2pfl.start_node(
+        "stored", open=True, bind="127.0.0.1", mdns=False, **options
+    ) as node:
         await node.stopped()
     assert newest(state).saved.provenance.new_data_age == new_data_age
 
@@ -110,6 +112,7 @@ def test_a_ledger_with_fewer_steps_than_counted_is_refused(release, lacking, mon
     network = torch.nn.Linear(4, 2)
     options = {
         "state_dir": state,
+        "open": True,
         "data": (script["X"][::2], script["Y"][::2]),
         "privacy": {"epsilon": 8, "steps": 40, "data": "north", "directory": f"{state}-budget"},
     }

@@ -43,7 +43,8 @@ def test_it_exports_the_model_that_it_did(release):
 @pytest.mark.slow
 async def test_a_node_goes_on_keeping_the_classes_of_those_who_are_away(release):
     before, task = newest(STATE).saved, runpy.run_path("gossip/classes.py")["Site"](0)
-    async with p2pfl.start_node("stored", task=task, state_dir=STATE, cycles=3, **NORTH) as running:
+    options = NORTH | {"state_dir": STATE, "cycles": 3, "open": False}
+    async with p2pfl.start_node("stored", task=task, **options) as running:
         assert np.array_equal(running.node.state.x, before.weights)
         await running.stopped()
         assert running.node.learner._teacher.classes.tolist() == [False, True, True]

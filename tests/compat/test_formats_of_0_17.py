@@ -52,7 +52,7 @@ async def test_a_node_goes_on_correcting_batchnorm(release, monkeypatch):
     state = Path("batchnorm/north")
     before = newest(state).saved
     options = {"task": "batchnorm/task.py", "shard": "1/2", "state_dir": state, "cycles": 1}
-    async with p2pfl.start_node("stored", **NORTH, **options) as running:
+    async with p2pfl.start_node("stored", open=False, **NORTH, **options) as running:
         assert np.array_equal(running.node.state.x, before.weights)
         await running.stopped()
     assert "batchnorm" in before.learner.keys() & newest(state).saved.learner.keys()
@@ -62,7 +62,7 @@ async def test_a_node_goes_on_correcting_batchnorm(release, monkeypatch):
 @pytest.mark.parametrize("state", ["restored/stopped", "restored/loop"])
 def test_a_loop_goes_on_from_the_restored_model(release, state):
     before, weights = newest(Path(state)).saved, np.ones(8, np.float32)
-    with p2pfl.join("stored", weights, state_dir=state, quiet=True, **NORTH) as swarm:
+    with p2pfl.join("stored", weights, state_dir=state, quiet=True, open=True, **NORTH) as swarm:
         assert np.array_equal(swarm.mix(weights), before.weights)
     assert generation_of(newest(Path(state)).saved.age) == 1
 

@@ -43,6 +43,7 @@ async def test_a_node_goes_on_with_its_model_update_rule_and_schedule(release, m
     monkeypatch.setattr(Peering, "search", lambda _: None)  # south's port may be another's by now
     before = newest(STATE).saved
     options = {"task": "gossip/task.py", "shard": "1/2", "state_dir": STATE, "cycles": 1}
+    options["open"] = True
     options["train"] = {"drift_correction": True}  # the default of those releases
     async with p2pfl.start_node("stored", bind="127.0.0.1", mdns=False, **options) as running:
         state = running.node.state

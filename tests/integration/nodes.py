@@ -147,7 +147,7 @@ class NodeProcess:
 
         With `out`, what it says goes there, and `address` is for the caller to find out.
         """
-        self._output_offset, self.address = len(self.output), ""
+        self._output_offset, self.address, self._own_tls = len(self.output), "", None
         command = [*self._command, *options]
         if out is None and tuple(command[: len(PROGRAM)]) == PROGRAM:
             arguments = command[len(PROGRAM) :]
@@ -217,7 +217,6 @@ class NodeProcess:
                 raise AssertionError(f"{self.name} does not come up\n{self.report()}")
             await asyncio.sleep(_POLL_S / 2)
         self.address = (match[1] or local_address(self.state_dir)).replace("localhost", "127.0.0.1")
-        self._own_tls = None if match[1] else saved_credentials(self.state_dir).client_context()
         now = await self.until(bool, until - time.monotonic())
         self.id = now["node"]
         return now
@@ -234,6 +233,8 @@ class NodeProcess:
 
     async def _read_status(self) -> Status:
         assert self._poller is not None
+        if not (self.tls or self._own_tls) and (own := saved_credentials(self.state_dir)):
+            self._own_tls = own.client_context()
         loop, tls = asyncio.get_running_loop(), self.tls or self._own_tls
         self.last = await loop.run_in_executor(self._poller, _fetch_status, self.address, tls)
         return self.last

@@ -131,6 +131,7 @@ async def under_attack(
 ) -> AsyncIterator[tuple[Stranger, NodeProcess]]:
     """A node and an honest peer that exchange, before, during and after what a stranger does."""
     where = ("--partition", "dirichlet:0.5", "--set", "train.evaluate_every_s=0.3", *options)
+    where += ("--open",)  # or the stranger would get no further than the handshake
     anna = nodes.start("anna", "--shard", "1/2", *where)
     boris = nodes.start("boris", "--shard", "2/2", *where)
     await nodes.ready()
@@ -503,7 +504,7 @@ async def test_a_newcomer_rejects_a_model_of_absurd_size(nodes: Nodes) -> None:
                 return web.Response(body=wire.header(replace(reply, body=Busy(0.1))))
 
     async with serving(lie) as address:
-        anna = nodes.start("anna", "--no-mdns", "--peer", address)
+        anna = nodes.start("anna", "--open", "--no-mdns", "--peer", address)
         await anna.until(lambda now: pulled and now["cycles"] > 20)
         assert anna.last["age"] == anna.last["own_steps"]
         assert anna.memory_bytes < 256 * MIB

@@ -273,7 +273,7 @@ async def test_a_long_training_step_does_not_hold_the_exit_up(nodes: Nodes, tmp_
 async def test_a_node_survives_a_closed_standard_output(nodes: Nodes) -> None:
     reader, writer = os.pipe()
     with os.fdopen(writer, "wb") as out, os.fdopen(reader) as lines:
-        anna = nodes.planned("anna", "--no-mdns")
+        anna = nodes.planned("anna", "--no-mdns", "--open")  # its page's line has the address
         anna.start(out=out)
         out.close()
         assert lines.readline().startswith("node ")

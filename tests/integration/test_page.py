@@ -20,7 +20,8 @@ HAS_ROW = """([name, state]) => [...document.querySelectorAll("tbody tr")].some(
     CHROMIUM is None, reason="no Chromium is installed: Debian has it as `chromium`"
 )
 async def test_a_browser_sees_a_node_die_come_back_and_leave(nodes: Nodes) -> None:
-    anna, boris = nodes.start("anna", "--shard", "1/2"), nodes.start("boris", "--shard", "2/2")
+    anna = nodes.start("anna", "--open", "--shard", "1/2")
+    boris = nodes.start("boris", "--open", "--shard", "2/2")
     await nodes.ready()
     await anna.until(lambda now: boris.id in alive(now))
     errors: list[str] = []

@@ -12,6 +12,11 @@ import torch
 from safetensors.torch import save_file
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
+from p2pfl.lan.credentials.keys import SwarmKey
+
+KEY = SwarmKey(b"k" * 16).text
+"""Windows and Linux have different homes, and so share no key unasked."""
+
 digits, folder = sys.argv[1], Path(sys.argv[2])
 
 
@@ -26,5 +31,5 @@ def pace(optimizer, *_):
 torch.set_num_threads(1)
 register_optimizer_step_post_hook(pace)
 train = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "own_loop.py"))["train"]
-model = train(digits, 15, 2, interface="lo", state_dir=folder / digits)
+model = train(digits, 15, 2, interface="lo", key=KEY, state_dir=folder / digits)
 save_file(model.state_dict(), folder / f"{digits}.safetensors")

@@ -211,6 +211,7 @@ def test_no_file_text_or_name_leaves_a_node(tmp_path, sent, caplog, is_private):
                 own = {
                     "state_dir": tmp_path / f"state{at}",
                     "peer": [one.address for one in started],
+                    "open": True,
                 }
                 if is_private:
                     own["privacy"] = budgets | {"data": f"site{at}"}
