@@ -252,20 +252,21 @@ def _remember_data(node: Node, role: Role, path: Path, first_steps: int) -> None
 def _open_network(
     ready: Prepared, path: Path, dashboard: DashboardState, lasting: Lasting, stack: AsyncExitStack
 ) -> _Network:
-    """Load the node's certificate and deny lists, and open its socket."""
+    """Open the node's socket, and load its certificate and deny lists."""
     config = ready.config
+    page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
+    transport = _open_transport(config, path / _PORT_FILE, page)
+    stack.callback(transport.close)
+    # only now, so that a port in use leaves no new state directory behind
     if ready.access.tag is not None and lasting.credentials is None:
         lasting.credentials = ready.access.credentials(node_key(path, swarm=config.swarm))
-    credentials = lasting.credentials
+    credentials = transport.credentials = lasting.credentials
     deny_list = revocations.RevocationFiles(
         path / revocations.DENIALS,
         _no_admission_key if credentials is None else credentials.is_signed_by_admission_key,
         own=ready.denied,
         shared=None if config.deny_list is None else Path(config.deny_list),
     )
-    page = DashboardServer(dashboard, is_shown=config.page, bind=config.bind)
-    transport = _open_transport(config, path / _PORT_FILE, credentials, page)
-    stack.callback(transport.close)
     if credentials is not None:
         transport.proxy = configured_proxy()
     return _Network(transport, credentials, deny_list)
@@ -458,14 +459,12 @@ _QUESTIONS = {
 }
 
 
-def _open_transport(
-    config: DeviceConfig, port_file: Path, credentials: Credentials | None, page: DashboardServer
-) -> HttpTransport:
+def _open_transport(config: DeviceConfig, port_file: Path, page: DashboardServer) -> HttpTransport:
     """Open the transport, on the node's previous port if none is configured and that is free.
 
     Open dashboards and peers then find the node again after a restart.
     """
-    arguments = config.limits, config.advertise, credentials, [page.mount]
+    arguments = config.limits, config.advertise, None, [page.mount]
     bind = config.bind or loopback_host(config.interfaces)
     if config.port == 0:
         with suppress(OSError, ValueError, NetworkError):
