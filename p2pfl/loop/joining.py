@@ -223,7 +223,9 @@ def join(
         ready = prepare(config, key, join=join, make_learner=partial(make_learner, given))
         if noisy:
             learner = cast(LoopLearner, ready.learner)
-            learner.opacus = opacus.OpacusWatch(noisy, given, learner, config)
+            learner.opacus = opacus.OpacusWatch(
+                noisy, given, learner, config, RUNTIME.get().random_bytes
+            )
             learner.has_own_noise = True
         ready.learner.starts_anew = resume is False
         if resume is False and (budget := ready.learner.budget) and budget.share_left < 1:

@@ -1,18 +1,18 @@
 """Runs by epochs with `privacy=` and with Opacus: what they spend, and what they send."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
 import pytest
 
 from p2pfl.core.wire.wire import encode
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, PartialResultError
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.sim.network import Network
 from p2pfl.updates.training.sharing import Sharing
-from tests.compat.test_opacus_of_0_11 import Script
 from tests.loop.programs import Loops, join
 from tests.loop.test_at_most import killed_after, unequal
 
@@ -192,13 +192,12 @@ def test_in_a_mix_a_slow_private_member_does_its_whole_plan_and_each_states_its_
     }
 
 
-def test_a_restart_of_a_seeded_script_draws_other_noise(tmp_path, caplog):
+def test_a_restart_of_a_seeded_script_draws_other_noise(tmp_path):
     def first_draw():
         with Member("a", "hooks", tmp_path).join():
             return float(torch.randn(1))
 
     assert len(*Loops().together(a=lambda: {first_draw() for _ in range(3)})) == 3
-    assert "a seed that others can guess" in caplog.text
 
 
 def test_a_restart_draws_other_noise_if_the_script_seeds_after_join(tmp_path):
@@ -221,7 +220,8 @@ def test_a_restart_cannot_raise_the_limit(kind, first, second, most, tmp_path, c
 
     async def twice():
         await killed_after(loops, 4, a.steps, partial(a, **first))
-        await loops.run("a", partial(a, **second))
+        with suppress(PartialResultError):  # it may have lost most of its few steps
+            await loops.run("a", partial(a, **second))
 
     loops.play(twice)
     assert len(a.steps) == most
@@ -247,22 +247,6 @@ def test_a_restart_with_opacus_tells_of_steps_without_noise(kind, at_most, tmp_p
     Loops().together(a=program)
     assert last.seal.receipts[0].fact("noise") == ("Opacus" if kind == "hooks" else "in some steps")
     assert ("void the epsilon" in caplog.text) == (kind == "plain")
-
-
-def test_gossip_gets_no_loss_if_opacus_comes_after_join(tmp_path, monkeypatch, caplog):
-    member, losses = Member("a", "plain", tmp_path), []
-    step = "p2pfl.loop.gossip.gossip.GossipLoop.step"
-    monkeypatch.setattr(step, lambda _, loss: losses.append(loss))
-
-    def program():
-        with member.join() as swarm:
-            member.kind = "hooks"
-            member.add_opacus()
-            member.train(swarm, (X, Y))
-
-    Loops().together(a=program)
-    assert losses == [None]
-    assert "the optimizer from make_private" in caplog.text
 
 
 @pytest.mark.parametrize("train", [{}, {"guard": True}])
@@ -300,14 +284,28 @@ def test_what_would_send_or_spend_more_is_refused(kind, script, error, message, 
     assert len(member.steps) <= STEPS
 
 
-@pytest.mark.parametrize("seed", [None, 42, 2**40 + 42])
-@pytest.mark.parametrize("secure_mode", [False, True])
-def test_noise_from_any_seed_gets_a_warning(seed, secure_mode, caplog):
-    script, generator = Script("a").make_private(), torch.Generator()
-    script.optimizer.generator = generator.manual_seed(seed) if seed else generator
-    script.optimizer.secure_mode = secure_mode
-    Loops().together(a=lambda: script.join().close())
-    assert caplog.text.count("secure_mode=True") == 1
+@pytest.mark.parametrize("has_generator", [False, True])
+def test_no_seed_gives_the_noise_of_opacus(has_generator, tmp_path, caplog):
+    member = Member("a", "hooks", tmp_path)
+
+    def first_noise():
+        with member.join() as swarm:
+            torch.manual_seed(7)
+            member.train(swarm, (0 * X, Y))  # which leaves only noise in the matrix's gradient
+            source = member.optimizer.generator or torch.default_generator
+            return 30 * member.model.weight.grad, source.initial_seed()
+
+    def add_opacus():
+        Member.add_opacus(member)
+        member.optimizer.generator = torch.Generator().manual_seed(7) if has_generator else None
+
+    member.add_opacus = add_opacus
+    ((noise, last_seed),) = Loops().together(a=first_noise)
+    assert float(noise.std()) == pytest.approx(1, abs=0.1)
+    for seed in 7, last_seed:
+        guess = torch.randn(noise.shape, generator=torch.Generator().manual_seed(seed))
+        assert abs(float((guess * noise).mean())) < 0.2
+    assert ("cannot be repeated exactly" in caplog.text) == has_generator
 
 
 @pytest.mark.each_choice

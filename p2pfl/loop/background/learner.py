@@ -196,9 +196,6 @@ class LoopLearner(Learner):
 
     def loss_to_share(self, loss: Any) -> Any:
         """Return a step's loss, or None with Opacus, whose noise does not cover it."""
-        if self.opacus is None and self.contract is not None and self.contract.has_opacus():
-            self.contract.warn_of_opacus()
-            return None
         return loss if self.opacus is None else None
 
     def count(self, steps: int, loss: Any) -> float:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import threading
 from collections.abc import Callable, Coroutine, Hashable
@@ -193,6 +194,7 @@ class Runtime:
         earlier: by the same keys, what is left of the last session that it has closed.
         configure: returns the configuration, key and invitation to use in place of the program's.
         on_report: is told of each `Swarm.report`, also after the node has stopped.
+        random_bytes: the source of the secrets behind the noise of Opacus.
         tell: prints a line for the node, from the node's thread.
         is_alone: the program is run as a baseline, so it waits for no other member.
     """
@@ -205,6 +207,7 @@ class Runtime:
     earlier: dict[Hashable, Earlier] = field(default_factory=dict)
     configure: Configure = lambda config, key, invitation: (config, key, invitation)
     on_report: Callable[[Evaluation], None] = lambda report: None
+    random_bytes: Callable[[int], bytes] = os.urandom
     tell: Callable[[str], object] = spool.tell
     is_alone: bool = False
 

@@ -54,6 +54,7 @@ def runtime_of(
         start=partial(SimulatedRunner, world, host, kill),
         at_exit=exits.callback,
         on_steps=take_steps,
+        random_bytes=world.rng("secrets", host.place, host.starts).bytes,
         configure=_without_new_key,
     )
 

@@ -149,23 +149,15 @@ class Contract:
 
     # --- what trains -----------------------------------------------------------------------------
 
-    def has_opacus(self) -> bool:
+    def _has_opacus(self) -> bool:
         """Whether an optimizer of Opacus has marked the parameters, and may add noise."""
         is_marked = any(hasattr(one, "summed_grad") for one in self._shared)
         noise = (getattr(one, "noise_multiplier", None) for one in self.optimizers())
         return is_marked and 0 not in noise
 
-    def warn_of_opacus(self) -> None:
-        """Say once what is sent although Opacus trains the model, since `join` was not told."""
-        self._warn(
-            "Opacus trains this model, so the loss of its steps is not sent; but reported scores "
-            "are, without noise, and nothing checks the seed of the noise or the accountant after "
-            "a restart, unless p2pfl.join gets the optimizer from make_private"
-        )
-
     def _refuse_unwatched_opacus(self) -> None:
         is_watched = any(getattr(unwrapped(one), "noise_multiplier", 0) for one in self._given)
-        if not is_watched and self.has_opacus():
+        if not is_watched and self._has_opacus():
             raise TaskError(
                 "Opacus trains this model, but the node would send its scores without noise, and "
                 "could not limit its steps; call make_private first, and give p2pfl.join the "

@@ -1,9 +1,9 @@
 """Follows a script that Opacus makes private, so that the node adds no leak of its own.
 
 Opacus does the accounting, and is never imported here. The node gives its accountant the steps of
-earlier starts, withholds losses and scores, holds the script to its plan, and counts only steps
-with noise: the number of pieces into which a `BatchMemoryManager` cuts a batch would tell how many
-records were drawn.
+earlier starts, keeps its noise secret, withholds losses and scores, holds the script to its plan,
+and counts only steps with noise: the number of pieces into which a `BatchMemoryManager` cuts a
+batch would tell how many records were drawn.
 
 If a script bypasses the noise itself, as a GAN's generator does on purpose, the node warns and
 claims no guarantee.
@@ -23,9 +23,11 @@ from typing import Any
 import torch
 
 from p2pfl.config import DeviceConfig, PrivacyConfig
+from p2pfl.core.privacy.gaussian import RandomBytes
 from p2pfl.errors import ConfigError
 from p2pfl.learning.pytorch.optimizer import unwrapped
 from p2pfl.loop.watching.accountant import Accountant, NotingLearner
+from p2pfl.loop.watching.secret_draws import scramble
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +69,12 @@ class OpacusWatch:
     """
 
     def __init__(
-        self, optimizer: Any, module: torch.nn.Module, learner: NotingLearner, config: DeviceConfig
+        self,
+        optimizer: Any,
+        module: torch.nn.Module,
+        learner: NotingLearner,
+        config: DeviceConfig,
+        random_bytes: RandomBytes,
     ) -> None:
         self.has_stepped = self._has_noise = False
         self.steps_left = math.inf
@@ -78,7 +85,8 @@ class OpacusWatch:
         self._optimizer = optimizer
         self._accountant = Accountant(optimizer, learner)
         self._starts = 0
-        self._seed: int | None = None
+        self._random_bytes = random_bytes
+        self._loaders_generator: Any = None
         self._is_first_step = True
         # without the generator that `PrivacyEngine` adds, this mode still draws from a seed
         has_csprng = optimizer.generator is not None and "torchcsprng" in sys.modules
@@ -108,14 +116,12 @@ class OpacusWatch:
         optimizer, self._starts, self.earlier_steps = self._optimizer, starts, steps
         self._add_noise, optimizer.add_noise = optimizer.add_noise, self._noise
         self._accountant.charge(steps)
-        if not self._is_secure:  # no seed shows whether it is secret, so each gets this warning
+        if not self._is_secure and optimizer.generator is not None:
             log.warning(
-                "Opacus draws its noise from a seed that others can guess, and with it they can "
-                "take the noise out: a fixed seed and that of a new torch.Generator() are known, "
-                "and on a CPU even a random one has only 32 bits; outside experiments, use "
-                "PrivacyEngine(secure_mode=True), or join(privacy=) in place of Opacus"
+                "the node puts secret states into the noise_generator of Opacus, since whoever "
+                "finds its seed could take the noise out; so this run cannot be repeated exactly"
             )
-        self._follow_seed()
+        self._hide_draws()
 
     def on_earlier_steps(self, steps: int) -> None:
         """Take a count of the steps before this start, which may exceed that of the checkpoint."""
@@ -143,17 +149,15 @@ class OpacusWatch:
         """Keep the optimizer's next step from changing the model, and from spending epsilon."""
         self._optimizer._step_skip_queue.insert(0, True)
 
-    def _follow_seed(self) -> None:
-        """Vary each new seed, since a script may also set or restore one after `join`."""
-        optimizer, source = self._optimizer, self._optimizer.generator or torch
-        if self._is_secure or source.initial_seed() == self._seed:
-            return
-        self._reseed(torch, optimizer.generator)
-        self._seed = source.initial_seed()
+    def _hide_draws(self) -> None:
+        """Make the next noise and batch secret; a script may set or restore a seed at any time."""
+        if not self._is_secure:
+            scramble([self._optimizer.generator, self._loaders_generator], self._random_bytes)
 
     def reseed_loader(self, loader: Any) -> None:
-        """Keep a restart from drawing the same batches again."""
-        self._reseed(getattr(_without_progress_bar(loader), "generator", None))
+        """Keep its batches secret, which the accounting assumes."""
+        self._loaders_generator = getattr(_without_progress_bar(loader), "generator", None)
+        self._hide_draws()
 
     def check_whole_batch(self) -> None:
         """Call when the node counts a step, which may have been only a piece of a batch."""
@@ -163,12 +167,6 @@ class OpacusWatch:
                 "give the BatchMemoryManager's loader to swarm.epochs",
             )
 
-    def _reseed(self, *generators: Any) -> None:
-        """Keep a restart from repeating its draws: equal noise in two steps would cancel."""
-        if self._starts > 1 and not self._is_secure:
-            for one in filter(None, generators):
-                one.manual_seed(hash((one.initial_seed(), self._starts)))
-
     def close(self) -> None:
         """Leave the optimizer alone again."""
         self._optimizer.add_noise = self._add_noise
@@ -177,7 +175,7 @@ class OpacusWatch:
         if self._is_first_step:
             self._is_first_step = False
             self._check_accountant()
-        self._follow_seed()
+        self._hide_draws()
         self._add_noise()
         self._has_noise = self._optimizer.noise_multiplier > 0
         self.steps_left -= 1
