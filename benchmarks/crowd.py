@@ -19,7 +19,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -37,6 +37,7 @@ from torch import Tensor, nn
 import p2pfl
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Packet
+from p2pfl.errors import PartialResultError
 from p2pfl.sim import network
 from p2pfl.testing import Swarm
 
@@ -97,7 +98,8 @@ def ddp(members: int, seed: int, steps: int) -> float:
 
 def device(seed: int, steps: int, rank: int, world_size: int) -> float:
     training, loader = Training(seed, steps), list(batches_of(rank, seed, steps))
-    with p2pfl.join("crowd", training.model, training.optimizer, samples=ROWS, quiet=True) as swarm:
+    swarm = p2pfl.join("crowd", training.model, training.optimizer, samples=ROWS, quiet=True)
+    with suppress(PartialResultError), swarm:  # what a crowded line costs shows in the accuracy
         for epoch in swarm.epochs(1, loader, each_step=training.scheduler, wait_for=world_size):
             for rows in epoch:
                 training.step(rows)

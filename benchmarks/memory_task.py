@@ -56,7 +56,9 @@ def train(steps: int, options: dict[str, Any], *, by_epochs: bool) -> None:
     if options:
         import p2pfl
 
-        swarm = p2pfl.join("bench-memory", network, stepper, **options)
+        swarm = p2pfl.join(
+            "bench-memory", network, stepper, resume="members" not in options, **options
+        )
     numbers: Iterable[int] = range(1, steps + 1)
     if swarm and by_epochs:
         numbers = chain.from_iterable(swarm.epochs(1, numbers, wait_for=1 + len(options["peers"])))

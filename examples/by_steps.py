@@ -2,6 +2,8 @@
 
 python examples/by_steps.py 01234 --wait-for 2     # on one device, or in one terminal
 python examples/by_steps.py 56789 --wait-for 2     # on another
+
+After a finished run, add --no-resume to begin anew, or --resume to train on.
 """
 
 import argparse
@@ -52,5 +54,6 @@ if __name__ == "__main__":
     parser.add_argument("mine", nargs="?", default="0123456789", help="this device's digits")
     parser.add_argument("--wait-for", type=int, help="devices that begin together")
     parser.add_argument("--interface", action="append", default=[], help="lo, without a network")
+    parser.add_argument("--resume", action=argparse.BooleanOptionalAction, help="the last model")
     torch.set_num_threads(1)  # faster for so small a model
     train(**vars(parser.parse_args()))

@@ -58,7 +58,7 @@ def train(*mine, steps=60, **options):
         eval_dataset=test,
         processing_class=tokenizer,
         compute_metrics=lambda got: {"accuracy": (got[0].argmax(1) == got[1]).mean().item()},
-        callbacks=[SwarmCallback("fine-tune", name=mine[0], **options)],
+        callbacks=[SwarmCallback("fine-tune", name=mine[0], resume=False, **options)],
     ).train()
 
 

@@ -257,6 +257,7 @@ class Learner(Protocol):
         has_own_noise: its script makes the steps differentially private, with Opacus.
         has_plain_steps: something in this run has bypassed that noise, so it claims no guarantee.
         starts_anew: its script has asked for a new model, with `resume=False`.
+        is_next_fold: it starts anew unasked, where the same script on 0.17 continues.
         experiment: the one in which a loop starts; None leaves that to the node's checkpoint.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         awaits_data: it has no training samples yet, and takes no step until a `reload` finds some.
@@ -299,6 +300,7 @@ class Learner(Protocol):
     has_own_noise: bool = False
     has_plain_steps: bool = False
     starts_anew: bool = False
+    is_next_fold: bool = False
     experiment: Experiment | None = None
     has_data: bool = True
     awaits_data: bool = False

@@ -15,6 +15,7 @@ from _shared.results import Figures
 
 import p2pfl
 from p2pfl import testing
+from p2pfl.errors import PartialResultError
 
 Join = Callable[..., p2pfl.Swarm]
 """`p2pfl.join`, with the swarm's name and the device's options."""
@@ -23,12 +24,15 @@ Join = Callable[..., p2pfl.Swarm]
 def epochs(script: Script, join: Join) -> None:
     """Epochs, the schedule and the end follow the work of all members."""
     case = script.case
-    with join(script.model, script.optimizer) as swarm:
-        for epoch in swarm.epochs(
-            case.epochs, script.loader, each_step=script.scheduler, wait_for=case.devices
-        ):
-            for x, y in epoch:
-                swarm.step(script.step(x, y))
+    try:
+        with join(script.model, script.optimizer) as swarm:
+            for epoch in swarm.epochs(
+                case.epochs, script.loader, each_step=script.scheduler, wait_for=case.devices
+            ):
+                for x, y in epoch:
+                    swarm.step(script.step(x, y))
+    except PartialResultError as error:  # a case may stage absences, and its model is scored
+        print(f"warning: {error}", file=sys.stderr)
     for warning in swarm.status()["warnings"]:
         if "wild steps" in warning:  # these scripts are sound
             print(f"false alarm: {warning}", file=sys.stderr)

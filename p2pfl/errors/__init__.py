@@ -15,7 +15,7 @@
     ├── LockstepError          the members of a lockstep have not come, or this one's node failed
     ├── ProgramError           a scenario's program has raised; the text has its traceback
     ├── RunError               the members of a run by epochs have not come, or its node failed
-    │   └── PartialResultError  it has ended, but without the training of all members
+    │   └── PartialResultError  it, or a lockstep, has ended without some member's training
     ├── SumError               a question to the sites of a roster ends without a result
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
@@ -122,7 +122,7 @@ class RunError(P2pflError):
 
 
 class PartialResultError(RunError):
-    """A run by epochs has ended partial. The script's model holds that result, and it is stored."""
+    """A run by epochs or a lockstep has ended partial. The model holds that, and it is stored."""
 
 
 class LockstepError(P2pflError):

@@ -108,6 +108,8 @@ class Session:
         self.runtime.at_exit(partial(_close_all, self.runtime))
         if not self.quiet:
             tell(thread.banner)
+        if thread.node.experiments.own.place > 1:  # a crash must not hide that this fold has begun
+            thread.call(thread.node.checkpointer.save_soon)
         self.loop.begin()
         if self.learner.contract is not None:
             self.learner.contract.begin()

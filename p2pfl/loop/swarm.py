@@ -452,7 +452,7 @@ class Swarm:
         Ctrl-C, or if an exception has ended the loop before its last step.
 
         Raises:
-            PartialResultError: a run by epochs has ended partial; the model holds that result.
+            PartialResultError: such a run has ended partial; the model holds that result.
         """
         error = new_error(self._session.harmless_errors)
         self._session.close(

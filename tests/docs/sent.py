@@ -136,7 +136,8 @@ CLAIMS = [
     ),
     claim("rows of each class", "rows of each class", "extension: classes away teacher"),
     claim("has decayed", "has decayed", "extension: idle level"),
-    claim("size of its updates", "size of its updates", "extension: alike status: update_norm"),
+    claim("size of its updates", "size of its updates", "status: update_norm"),
+    claim("point the swarm's way", "point the swarm's way", "extension: alike"),
     claim(
         "description of the model",
         "description of the model",

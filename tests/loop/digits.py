@@ -1,10 +1,12 @@
 """A script that trains a small network on its part of the digits, in numpy, and so has a loss."""
 
+from contextlib import suppress
 from dataclasses import dataclass, field
 from string import ascii_lowercase
 
 import numpy as np
 
+from p2pfl.errors import PartialResultError
 from p2pfl.learning.datasets import digits
 from tests.loop.programs import join
 
@@ -63,7 +65,8 @@ class Digits:
         weights, velocity = rng.normal(0, 0.15, SIZE).astype(np.float32), 0
         owners = np.where(rng.random(len(Y)) < self.skew, Y, rng.permutation(len(Y)))
         rows = np.flatnonzero(owners % self.members == rank)
-        with join(weights, name=self.name, **self.options) as swarm:
+        swarm = join(weights, name=self.name, **self.options)
+        with suppress(PartialResultError), swarm:  # `end` says so
             turns = self._steps if self.by_steps else self._epochs
             for _ in turns(swarm, self.members if self.waits else None):
                 self.before_step()

@@ -1,6 +1,7 @@
 """Small torch loops in lockstep, each on a simulated host."""
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
@@ -10,6 +11,7 @@ from torch import nn
 from p2pfl.build.options import config_from_options
 from p2pfl.build.without_data import ModelFollower
 from p2pfl.core.results.provenance import decode_seal
+from p2pfl.errors import PartialResultError
 from p2pfl.sim.program import Program
 from tests.loop.programs import join
 
@@ -54,7 +56,8 @@ def loop(target, steps=20, *, model=Point, optimizer=None, after_step=None, stop
         module = model()
         stepper = (optimizer or (lambda values: torch.optim.SGD(values, RATE)))(module.parameters())
         usual = {"members": 2, "steps": steps, "add_updates": True}
-        with join(module, stepper, **usual | options) as swarm:
+        swarm = join(module, stepper, **usual | options)
+        with suppress(PartialResultError), swarm:  # the seal says so
             for step in range(steps if stops is None else stops):
                 stepper.zero_grad()
                 loss = module(target)

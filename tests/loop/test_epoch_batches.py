@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader
 
-from p2pfl.errors import RunError
+from p2pfl.errors import PartialResultError, RunError
 from tests.loop.epochs import Script
 from tests.loop.programs import join
 
@@ -42,7 +42,7 @@ class Trainer:
 
 def member(skips=lambda trainer, epoch, batch: False, loader=range(20), after=lambda: None):
     trainer = Trainer()
-    with trainer.join() as swarm:
+    with suppress(PartialResultError), trainer.join() as swarm:
         for epoch in swarm.epochs(4, loader, wait_for=2):
             before = len(trainer.seen)
             for batch in epoch:

@@ -113,6 +113,16 @@ def test_a_script_that_failed_in_a_later_fold_does_not_resume_that_as_its_first(
     in_turn(loops, lambda: (fold("a", 0), fold("a", 1, fails=True)), again)
 
 
+def test_nor_does_one_that_was_killed_as_a_later_fold_began(loops):
+    async def script():
+        loops.world.loop.call_at(10, loops.world.kill, loops.host("a"))
+        await loops.run("a", lambda: (fold("a", 0), fold("a", 1, wait_for=2)))
+        with pytest.raises(StateError, match="experiment 2 of its program"):
+            await loops.run("a", partial(fold, "a", 0))
+
+    loops.play(script)
+
+
 def test_the_next_fold_does_not_go_on_from_a_partial_one(loops):
     def remaining():
         with pytest.raises(PartialResultError):
@@ -121,6 +131,23 @@ def test_the_next_fold_does_not_go_on_from_a_partial_one(loops):
             fold("a", 1, wait_for=1)
 
     loops.together(a=remaining, b=partial(fold, "b", 0, 60, 2, fails=True))
+
+
+def test_a_script_that_begins_anew_does_not_join_the_later_fold_that_it_has_left(loops):
+    async def restarted():
+        await loops.run("a", lambda: (fold("a", 0, 60, 2), fold("a", 1, 2000, 2, fails=True)))
+        with pytest.raises(RunError, match="still in an earlier experiment"):
+            await loops.run("a", partial(fold, "a", 0, 60, 2, resume=False, wait_minutes=0.2))
+
+    def other():
+        fold("b", 0, 60, 2)
+        with pytest.raises(PartialResultError):
+            fold("b", 1, 2000, 2)
+
+    async def both():
+        await asyncio.gather(restarted(), loops.run("b", other))
+
+    loops.play(both)
 
 
 def test_a_trial_does_not_resume_a_pruned_one(loops):
@@ -174,6 +201,24 @@ def test_a_peer_that_still_has_the_finished_run_is_kept_apart(loops, caplog, is_
     assert trained(a) == {(1, "a")}
     assert trained(b) == {(0, "a"), (0, "b")}
     assert "b does not mix with us: it is still in an earlier experiment" in caplog.text
+
+
+def test_the_next_fold_does_not_take_the_model_that_0_17_goes_on_from(loops):
+    def ours():
+        fold("a", 0, wait_for=2)
+        with pytest.raises(RunError, match=r"0\.17 goes on from the last one"):
+            fold("a", 1, wait_for=2, wait_minutes=0.2)
+
+    async def theirs():
+        for number in range(2):
+            program = partial(fold, "b", number, wait_for=2, resume=True, wait_minutes=0.3)
+            with suppress(RunError):
+                await asyncio.gather(loops.run("b", program), as_release_0_17(loops, "b"))
+
+    async def both():
+        await asyncio.gather(loops.run("a", ours), theirs())
+
+    loops.play(both)
 
 
 def test_folds_whose_members_have_never_met_are_kept_apart(loops, caplog):

@@ -108,5 +108,5 @@ def test_a_member_that_returns_after_the_end_does_not_claim_the_result(
         await asyncio.gather(is_told_at_once(), *([] if sleeps else [loops.run("a", a)]))
 
     play(loops, *scripts, meanwhile=away)
-    assert f"it is only the copy {a.end['result']['id']} of a:" in caplog.text
+    assert f"it is only the copy {a.end['result']['id']} of a:" in a.partial
     assert ["ended elsewhere" in one.end["text"] for one in (a, b)] == [True, False]

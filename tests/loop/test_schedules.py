@@ -13,6 +13,7 @@ from torch.optim import lr_scheduler as lr
 from torch.utils.data import DataLoader
 
 from p2pfl.errors import ConfigError
+from p2pfl.loop.background.runtime import RUNTIME
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
 from tests.tiers import seeds
@@ -175,6 +176,7 @@ def with_a_restart(script, fails_after):
     with suppress(OSError):
         script(fails_after=fails_after)
     before = script.rates
+    RUNTIME.get().earlier.clear()  # as in a new process
     script(saved=script.saved)
     return [rates for _, rates in before + script.rates]
 

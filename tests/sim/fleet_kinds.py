@@ -164,7 +164,8 @@ class LoopProgram:
         loaded = self._file if self._kind in (LOADING, INSISTING) else None
         first = np.zeros(LAYOUT.size, np.float32) if loaded is None else loaded
         self._is_ending = self._has_ended = False
-        program = in_thread(self._main, first, False if insists or is_new else None)
+        resume = False if insists or is_new else True if loaded is None else None
+        program = in_thread(self._main, first, resume)
         self._task = tasks.create_task(program, context=self._host.context.variables.copy())
         while self._host.node is None:  # noqa: ASYNC110
             await asyncio.sleep(0)

@@ -1,13 +1,13 @@
 """Wild steps never reach the common model, and what scripts do on purpose is not wild."""
 
 import copy
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 
 import numpy as np
 import pytest
 
-from p2pfl.errors import RunError
+from p2pfl.errors import PartialResultError, RunError
 from p2pfl.learning.datasets import digits
 from tests.loop.programs import Loops, join, polling
 
@@ -36,9 +36,8 @@ class Script:
         self.batches = list(torch.randint(len(Y), (steps, 32), generator=draws))
 
     def __call__(self):
-        with join(
-            self.model, self.optimizer, name=self.name, samples=100, train=self.train
-        ) as swarm:
+        swarm = join(self.model, self.optimizer, name=self.name, samples=100, train=self.train)
+        with suppress(PartialResultError), swarm:
             for epoch in swarm.epochs(1, self.batches, wait_for=self.options.get("wait_for", 2)):
                 for rows in epoch:
                     self.habit(self)

@@ -23,6 +23,7 @@ from p2pfl.errors import StateError
 ENDED = "ended"
 """The note in the last checkpoint of a gossiping loop that has come to its end."""
 
+_SEARCHED = "momentum", "betas", "eps", "weight_decay", "nesterov"
 _CHOICE = "give join resume=False to begin from the weights in your model, or resume=True to go on"
 
 
@@ -44,12 +45,15 @@ class Earlier:
 
 def recipe_of(model: Any, optimizers: list[Any]) -> str:
     """Describe what a search would vary: the layers of a torch module, and its optimizers."""
-    groups = [
-        {name: value for name, value in group.items() if name != "params"}
-        for one in optimizers
-        for group in one.param_groups
-    ]
+    groups = [_settings(group) for one in optimizers for group in one.param_groups]
     return repr((model, groups)) if optimizers else ""
+
+
+def _settings(group: dict[str, Any]) -> dict[str, Any]:
+    """Return those of a parameter group as they were before a scheduler took any step."""
+    cycled = ("momentum", "betas") if "base_momentum" in group else ()
+    settings = {name: group[name] for name in _SEARCHED if name in group and name not in cycled}
+    return settings | {"lr": group.get("initial_lr", group.get("lr"))}
 
 
 def begins_anew(earlier: Earlier | None, recipe: str, *, has_ended: bool, place: int) -> bool:
@@ -68,11 +72,7 @@ def begins_anew(earlier: Earlier | None, recipe: str, *, has_ended: bool, place:
             f"this node has finished a run before, and has its model; {_CHOICE} from that model"
         )
     if place > 1:
-        raise StateError(
-            f"this node's checkpoint is from experiment {place} of its program, such as a later "
-            "fold, which has not ended; give join resume=False to begin from the weights in your "
-            "model, or give resume=True to that one fold alone to go on with it"
-        )
+        raise later_experiment(place)
     if earlier is not None and earlier.is_partial:
         raise StateError(f"this program's last run has ended partial; {_CHOICE} with that run")
     if earlier is not None and earlier.recipe != recipe:
@@ -81,6 +81,15 @@ def begins_anew(earlier: Earlier | None, recipe: str, *, has_ended: bool, place:
             f"{_CHOICE} with that run"
         )
     return False
+
+
+def later_experiment(place: int) -> StateError:
+    """Return the refusal to continue what was not the first experiment of its process."""
+    return StateError(
+        f"this node's checkpoint is from experiment {place} of its program, such as a later fold, "
+        "which has not ended; to begin anew, start all members with join(resume=False), or to go "
+        "on, run that fold next, and give resume=True to it alone"
+    )
 
 
 def unrelated_weights(steps: int) -> StateError:

@@ -26,7 +26,13 @@ from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
 from p2pfl.core.update.schedule import are_alike
 from p2pfl.errors import ConfigError, SaveError
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.background.sequel import ENDED, Earlier, begins_anew, unrelated_weights
+from p2pfl.loop.background.sequel import (
+    ENDED,
+    Earlier,
+    begins_anew,
+    later_experiment,
+    unrelated_weights,
+)
 from p2pfl.loop.watching.accountant import ACCOUNTANT
 from p2pfl.node import Node
 from p2pfl.node.start import in_place_of
@@ -148,6 +154,9 @@ class LoopStart:
             self._learner.experiment = self._continued(saved)
             if self._resume:
                 return saved
+            place = _experiment_of(saved).place
+            if place > 1 and not (saved.age or self._earlier or _has_ended(saved, models)):
+                raise later_experiment(place)  # its first weights may be those of every fold
             if (held := _as_held(own, saved)) is not None:
                 self._checkpoint_age = 0
                 return held
@@ -160,7 +169,8 @@ class LoopStart:
                 log.warning("%s", why)
                 return saved
         if is_anew:
-            self._resume, self._learner.starts_anew = False, True
+            self._resume = False
+            self._learner.starts_anew = self._learner.is_next_fold = True
         self._learner.experiment = self._own_experiment(own, saved, models, is_anew=is_anew)
         is_first |= is_anew
         self._checkpoint_age = 0
@@ -175,7 +185,8 @@ class LoopStart:
         else:
             self._learner.began_from = TRAINED_BEFORE
         start = self._own_start(own, saved, models, is_repeated=is_first)
-        self._is_new_run = self._resume is False and not start.age
+        # after such a start, only the peers of the same fold can bring their model
+        self._is_new_run = self._resume is False and not start.age and not is_anew
         if saved is not None and saved.age:
             where = _keep(models, saved, is_only_copy=True)
             log.log(
@@ -234,7 +245,7 @@ class LoopStart:
         loaded = trained_arrays(self._learner.layout, own)
         if earlier is not None and (earlier.has_ended or self._resume is False):
             return replace(last.successor(), place=max(last.place, 1) + 1, loaded=loaded)
-        if saved is not None and _has_ended(saved, models):
+        if saved is not None and (last.place > 1 or _has_ended(saved, models)):
             last = last.successor()
         # after a crash, the others may well go on with the run that this node was in
         return Experiment(left=last.left, place=1, loaded=loaded)
@@ -278,14 +289,32 @@ class LoopStart:
         return ""
 
     def choose_for_lockstep(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
-        """As `choose`; but a lockstep counts its steps from 0, so it resumes only if asked to."""
+        """As `choose`; but a lockstep counts its steps from 0, so it resumes only if asked to.
+
+        Raises:
+            StateError: the others may wait in a later fold, which this program's first would join.
+        """
         self._follow_restore(saved)
+        last = self._earlier.experiment.place if self._earlier else _experiment_of(saved).place
+        sealed = models.listing().sealed
+        is_kept = saved is not None and sealed is not None and sealed.provenance.age == saved.age
+        if self._earlier is None and self._resume is None and last > 1 and not is_kept:
+            raise later_experiment(last)
+        start = self._lockstep_start(saved, models, is_kept=is_kept)
+        own = Experiment(place=last + 1 if self._earlier else 1)
+        return replace(start, provenance=start.provenance.with_node_state(experiment=own))
+
+    def _lockstep_start(
+        self, saved: Checkpoint | None, models: KeptModels, *, is_kept: bool
+    ) -> Checkpoint:
         if saved is not None and self._resume:
             self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
             return saved
-        provenance = Provenance(models.now(), self._age, clock_at=models.today())
         own = self._learner.initial()
-        start = Checkpoint(own, None, None, self._age, 0, 0, provenance=provenance)
+        # all take the oldest model, so loaded weights must not tie with new ones
+        age = self._age or min(trained_arrays(self._learner.layout, own), 1)
+        provenance = Provenance(models.now(), age, clock_at=models.today())
+        start = Checkpoint(own, None, None, age, 0, 0, provenance=provenance)
         if not self._age:  # else a trainer resumes, and does not tell where its steps began
             is_continued = saved is not None and np.allclose(_sample(own), _sample(saved.weights))
             self._learner.began_from = TRAINED_BEFORE if is_continued else OWN_WEIGHTS
@@ -293,8 +322,6 @@ class LoopStart:
                 _retire_best(models)
         if saved is None:
             return start
-        sealed = models.listing().sealed
-        is_kept = sealed is not None and sealed.provenance.age == saved.age
         if saved.age and not is_kept:
             _keep(models, saved, is_only_copy=True)
         return in_place_of(saved, start)

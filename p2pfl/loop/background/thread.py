@@ -15,6 +15,7 @@ from p2pfl.build import Prepared
 from p2pfl.config import StopConfig
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.seal import Seal
 from p2pfl.dashboard.attendance import Attendance
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.runtime import Runtime
@@ -145,6 +146,12 @@ class NodeThread:
             while node.state.open_exchanges.in_flight:  # noqa: ASYNC110 (the core has no events)
                 await asyncio.sleep(0.005)
             await node.initiator.after_cycle()
+
+    def has_stored(self, seal: Seal) -> bool:
+        """Whether the model of this seal is on the node's disk."""
+        stored = self.keeper.sealed
+        sealed = stored.provenance.sealed if stored else None
+        return sealed is not None and sealed.model_id == seal.model_id
 
     def stop(self) -> None:
         """Shut the node down, and wait for that."""

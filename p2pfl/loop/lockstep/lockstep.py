@@ -24,7 +24,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.core.parameters.running_statistics import UNCORRECTED, StatisticsWatch
 from p2pfl.core.results.provenance import Provenance
-from p2pfl.errors import ConfigError, LearnerError, LockstepError
+from p2pfl.errors import ConfigError, LearnerError, LockstepError, PartialResultError
 from p2pfl.lockstep import wording
 from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.rules import coding
@@ -293,7 +293,12 @@ class LockstepLoop(Loop):
         self._thread.call(partial(self._member.report, found, is_of_common_model=is_of_result))
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
-        """See `Loop`. A member that leaves with steps to go is expected back by the others."""
+        """See `Loop`. A member that leaves with steps to go is expected back by the others.
+
+        Raises:
+            PartialResultError: the result lacks a member. A script whose disk has refused the model
+                is spared that, since it must get as far as saving it elsewhere.
+        """
         self._is_closed = True
         wants_end = cause == "call" or (cause in ("exception", "exit") and self.is_over)
         stays = wants_end and self._thread.is_running
@@ -304,6 +309,9 @@ class LockstepLoop(Loop):
                 self._finish()
             if sync and (stays or self.is_over):
                 self._load()
+            seal = self._member.seal if stays and cause != "exception" else None
+            if seal is not None and seal.is_partial and self._thread.has_stored(seal):
+                raise PartialResultError(self._member.describe()["text"])
 
     @property
     def _own(self) -> Note:
@@ -359,7 +367,7 @@ class LockstepLoop(Loop):
         self._wait()
         text = self._member.describe()["text"]
         if self._member.seal is not None and self._member.seal.is_partial:
-            # no exception tells of it, so neither `quiet` nor a log in a file may hide it
+            # the script may save it before it closes, so neither `quiet` nor a log may hide this
             tell(f"warning: {text}")
             if log.hasHandlers():  # else logging would print it once more
                 log.warning("%s", text)

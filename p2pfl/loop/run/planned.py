@@ -12,7 +12,7 @@ from functools import partial
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance
-from p2pfl.core.results.seal import Seal, model_digest
+from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import PartialResultError, RunError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
@@ -255,17 +255,12 @@ class Lifecycle:
             )
         doubt = ". ".join(filter(None, (last_words, run.status.remedy())))
         # a script whose disk has refused the model must get as far as saving it elsewhere
-        if final and final.is_partial and self._has_stored(final) and may_raise:
+        if final and final.is_partial and self._thread.has_stored(final) and may_raise:
             raise PartialResultError(doubt)
         if run.status.is_doubtful:
             self.news.alert(doubt)
         else:
             self.news.say(last_words)
-
-    def _has_stored(self, final: Seal) -> bool:
-        stored = self._thread.keeper.sealed
-        sealed = stored.provenance.sealed if stored else None
-        return sealed is not None and sealed.model_id == final.model_id
 
     def _leave(self, *, sync: bool) -> None:
         """Send what is unsent, and go without asking for an end."""

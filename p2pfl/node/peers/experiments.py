@@ -10,7 +10,8 @@ up for that of another. In a run by epochs it holds no model of its own, and ser
 
 The extension `experiment` rides on all packets, but on the updates of such a run only until both
 ends agree. A swarm of tasks that load no weights sends none. A release up to 0.17 sends none
-either, so each of its starts counts as an experiment that began from new weights.
+either, so each of its starts counts as an experiment that began from new weights. But where this
+node begins its next fold unasked, the same script on that release continues the last one.
 """
 
 from __future__ import annotations
@@ -164,7 +165,11 @@ class Experiments:
         # while this node ends a run, a peer that has restarted may have begun the next one
         keys = (key,) if self.own.keys and (peer.is_first or not self._is_in_run) else ()
         peer.experiment = Experiment(keys, loaded=0 if is_new and self.own.loaded else None)
-        self._follow(packet.sender, peer, peer.experiment)
+        if not self._continues_last_fold(peer):
+            self._follow(packet.sender, peer, peer.experiment)
+
+    def _continues_last_fold(self, peer: _Peer) -> bool:
+        return peer.states_none and peer.has_data and self.learner.is_next_fold
 
     def _follow(self, node: str, peer: _Peer, theirs: Experiment) -> None:
         is_host = not self.learner.has_data
@@ -282,6 +287,8 @@ class Experiments:
             self._is_in_run and not peer.has_data
         ):
             return False
+        if self._continues_last_fold(peer):
+            return True
         if peer.experiment is None:  # it answers this node's next packet with its statement
             return not peer.states_none and bool(own.left or own.loaded or own.place > 1)
         return self._stated().is_other(peer.experiment) or self._would_spoil(peer)
@@ -310,7 +317,12 @@ class Experiments:
 
     def _sentence(self, peer: _Peer) -> str:
         own, theirs = self._stated(), peer.experiment or Experiment()
-        if own.has_left(theirs) or theirs.has_left(own):
+        if self._continues_last_fold(peer):
+            why = (
+                "this node has begun a new model, such as the next fold, where p2pfl 0.17 goes on "
+                "from the last one. Upgrade it, or give join resume=False at all members"
+            )
+        elif own.has_left(theirs) or theirs.has_left(own):
             where = "still in an earlier" if own.has_left(theirs) else "in a later"
             why = (
                 f"it is {where} experiment, such as another fold. If they are meant to be one, "

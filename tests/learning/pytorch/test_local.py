@@ -199,7 +199,7 @@ def test_only_the_loops_thread_touches_its_moments_and_the_last_ones_are_saved(
             swarm.step()
     assert threads == {threading.get_ident()}
     again = build()
-    p2pfl.join("local", *again, state_dir=tmp_path, **LOCAL).close()
+    p2pfl.join("local", *again, resume=True, state_dir=tmp_path, **LOCAL).close()
     torch.testing.assert_close(again[1].state_dict()["state"], optimizer.state_dict()["state"])
 
 
@@ -211,7 +211,9 @@ def test_a_frozen_part_that_was_built_in_inference_mode_joins_and_resumes(affine
             nn.init.ones_(backbone[0].weight), nn.init.ones_(backbone[0].bias)
         module = nn.Sequential(backbone.requires_grad_(False).eval(), nn.ReLU(), nn.Linear(4, 2))
         optimizer = torch.optim.SGD(module[2].parameters(), 0.1)
-        with p2pfl.join("inference", module, optimizer, state_dir=tmp_path, **LOCAL) as swarm:
+        with p2pfl.join(
+            "inference", module, optimizer, resume=True, state_dir=tmp_path, **LOCAL
+        ) as swarm:
             module(torch.ones(8, 6)).square().mean().backward()
             optimizer.step()
             swarm.step()

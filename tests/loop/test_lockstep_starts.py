@@ -1,0 +1,61 @@
+"""A lockstep gives a script the model that it means, or an error."""
+
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import torch
+
+from p2pfl.errors import PartialResultError, StateError
+from tests.loop.lockstep import Point, loop
+from tests.loop.programs import join
+
+
+@pytest.mark.parametrize("loader", "ab")
+def test_loaded_weights_win_over_new_ones(loops, loader):
+    def loaded():
+        model = Point()
+        model.ballast.data = torch.arange(300.0)
+        return model
+
+    programs = {one: loop([1, 1], 5, model=loaded if one == loader else Point) for one in "ab"}
+    for outcome in loops.together(**programs):
+        assert outcome.model.ballast.tolist() == list(range(300))
+
+
+def fails_at_ten(step, *_):
+    if step == 10:
+        raise KeyError
+
+
+def failing(**options):
+    with suppress(KeyError):
+        loop([1, 1], after_step=fails_at_ten, **options)()
+
+
+def test_a_partial_end_raises(loops):
+    def remaining():
+        model = Point()
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        swarm = join(model, optimizer, members=2, steps=20, add_updates=True, wait_minutes=0.1)
+        for _ in range(20):
+            model([1, 1]).backward()
+            optimizer.step()
+            swarm.step()
+        with pytest.raises(PartialResultError, match="b did not sign it"):
+            swarm.close()
+
+    loops.together(a=remaining, b=failing)
+
+
+def test_a_script_that_failed_in_a_later_fold_does_not_rejoin_that_with_its_first(loops):
+    alone = partial(loop, [1, 1], members=1)
+
+    async def script():
+        await loops.run("a", lambda: (alone()(), failing(members=1)))
+        with pytest.raises(StateError, match="experiment 2 of its program"):
+            await loops.run("a", alone())
+        await loops.run("a", lambda: (alone(resume=False)(), alone()()))
+        return await loops.run("a", alone())
+
+    assert loops.play(script).seal.is_complete
