@@ -2,6 +2,8 @@
 
 python examples/own_loop.py 01234 --wait-for 2     # in one terminal
 python examples/own_loop.py 56789 --wait-for 2     # in another; on another device, add --join CODE
+
+After a finished run, add --no-resume to begin anew, or --resume to train on.
 """
 
 import argparse
@@ -45,5 +47,6 @@ if __name__ == "__main__":
     parser.add_argument("--wait-for", type=int, help="devices that begin together")
     parser.add_argument("--join", metavar="CODE", help="from `p2pfl pair` on another device")
     parser.add_argument("--interface", action="append", default=[], help="lo, without a network")
+    parser.add_argument("--resume", action=argparse.BooleanOptionalAction, help="the last model")
     torch.set_num_threads(1)  # faster for so small a model
     train(**vars(parser.parse_args()))

@@ -94,7 +94,7 @@ def test_a_lockstep_with_a_cpu_gives_one_model_and_shares_moments():
 def test_a_program_that_moves_or_casts_its_model_after_joining_resumes(loops, first, then):
     def start():
         model, optimizer = linear(first)
-        with join(model, optimizer) as swarm:
+        with join(model, optimizer, resume=True) as swarm:
             group = optimizer.param_groups[0]
             train(model.to(then), optimizer, 3, swarm)
         assert optimizer.param_groups[0] is group

@@ -122,7 +122,8 @@ def test_like_data_get_no_warning():
 @pytest.mark.slow
 @pytest.mark.parametrize("train", [{}, FREEZE])
 def test_a_restarted_member_goes_on_as_it_was_even_without_peers(train):
-    loops, a, again = world(), Site(0, train=train), Site(0, 20, peers=0, train=train)
+    loops, a = world(), Site(0, train=train)
+    again = Site(0, 20, peers=0, train=train, resume=True)
 
     async def script():
         await asyncio.gather(loops.run("a", a), loops.run("b", Site(8, 140, train=train)))

@@ -3,11 +3,12 @@
 import asyncio
 import copy
 import pickle  # noqa: TID251 (as torch.save does with a whole model)
+from contextlib import suppress
 from functools import partial
 
 import pytest
 
-from p2pfl.errors import TaskError
+from p2pfl.errors import PartialResultError, TaskError
 from tests.loop.programs import Loops, join, meet
 from tests.sim.sites import until
 from tests.tiers import extended_case
@@ -40,7 +41,7 @@ class Site:
         swarm.step()
 
     def __call__(self):
-        with self.join(self.model, self.optimizer) as swarm:
+        with suppress(PartialResultError), self.join(self.model, self.optimizer) as swarm:
             for epoch in swarm.epochs(4, range(20), wait_for=self.wait_for):
                 for _ in epoch:
                     self.step(swarm)
@@ -98,7 +99,7 @@ def test_gradients_are_clipped_to_twice_their_usual_norm_only_while_frozen():
 def test_a_second_run_keeps_the_frozen_statistics_or_says_that_it_thaws_them(has_key):
     def twice(name, level):
         first = Site(name, level, train=FREEZE)()
-        return first, Site(name, level + 2, train=FREEZE if has_key else {})()
+        return first, Site(name, level + 2, train=FREEZE if has_key else {}, resume=True)()
 
     (first, a), _ = Loops().together(a=partial(twice, "a", 0), b=partial(twice, "b", 10))
     assert a.frozen == [first.frozen[0]] * (a.steps - 1) * has_key
@@ -108,7 +109,7 @@ def test_a_second_run_keeps_the_frozen_statistics_or_says_that_it_thaws_them(has
 def test_a_member_alone_in_its_second_run_freezes_nothing():
     def twice():
         assert Site("a", 0, train=FREEZE)().frozen
-        return Site("a", 20, wait_for=1, train=FREEZE)()
+        return Site("a", 20, wait_for=1, train=FREEZE, resume=True)()
 
     a, _ = Loops().together(a=twice, b=Site("b", 10))
     assert (a.frozen, a.met[-1]) == ([], pytest.approx(20, abs=0.1))

@@ -39,7 +39,7 @@ def test_a_member_that_has_finished_alone_leaves_the_others_their_run(restarts, 
     assert have_one_result(a, b)
     assert a.result[2] == 0
     assert c.result == [0, 0, 50, 0, 0]
-    assert capsys.readouterr().err.count("finished before it found a, b") == 1
+    assert (capsys.readouterr().err + c.partial).count("finished before it found a, b") == 1
 
 
 @pytest.mark.parametrize("has_checkpoint", [False, True])
