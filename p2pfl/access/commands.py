@@ -84,16 +84,18 @@ class LockingOut:
         node = self._node
         await self._spreading.list_members()
         node.roll_call.observe()
+        self._holder.make_room(node.member_record.known)
         if len(self._holder.ring.made) == 1:
             record = node.member_record
-            awaited = record.here | record.present | record.away
+            awaited = sorted(record.here | record.present | record.away)
             names = self._names()
             self._holder.add({one: Member(name=names[one]) for one in awaited if one in names})
 
     def _names(self) -> dict[str, str]:
         ring, known = self._holder.ring, self._node.member_record.known
         names = {node: one.name or node[:8] for node, one in known.items()}
-        names |= {node: one.name for node, one in {**ring.members, **ring.locked_out}.items()}
+        names |= {node: one.name for node, one in ring.members.items()}
+        names |= {node: one.name for node, one in ring.locked_out.items()}
         return {node: printable(name)[:64] for node, name in names.items()}
 
     def _sort(self, words: Sequence[str]) -> tuple[list[str], list[str]]:
@@ -119,7 +121,8 @@ class LockingOut:
 
     def _describe(self, lost: Sequence[str], kept: Sequence[str]) -> dict[str, Any]:
         holder, run = self._holder, self._node.current_run
-        left = holder.ring.members.keys() - {holder.me, *lost, *kept}
+        left = {*holder.ring.members, *self._node.peers.present()} - {holder.me, *lost, *kept}
+        left -= holder.ring.locked_out.keys()
         on_this_device = (
             one
             for one in lost

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Literal, TypeAlias
 
-from p2pfl.access.ring import LockOut, Member, Ring
+from p2pfl.access.ring import MEMBERS_MAX, LockOut, Member, Ring
 from p2pfl.errors import PeerError, WireError
 from p2pfl.lan.credentials.keys import SwarmKey
 
@@ -65,6 +65,12 @@ class KeyHolder:
     def add(self, members: Mapping[str, Member]) -> None:
         """List members that cannot list themselves; entries that are there stay as they are."""
         self.ring = self.ring.with_members({**members, **self.ring.members})
+
+    def make_room(self, known: Collection[str]) -> None:
+        """Cut a full list down to the `known` ids; one member can fill it with made-up ones."""
+        if len(members := self.ring.members) >= MEMBERS_MAX:
+            kept = {node: one for node, one in members.items() if node in known or node == self.me}
+            self.ring = self.ring.model_copy(update={"members": kept})
 
     def confirm(self, node: str, unlisted: Member) -> None:
         """Note that a node has shown the current key; `unlisted` is its entry if it has none."""

@@ -4,6 +4,7 @@
     a member that is not on the list            it lists itself
     a member that has not confirmed the key     until it has
     any member, now and then                    while members come, or some have not confirmed
+    any member, at once                         for one that is unlisted and cannot be called
 
 So a swarm in which nothing changes makes no call. Each address is retried with a growing pause.
 """
@@ -13,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias
 
@@ -67,6 +68,8 @@ class Spreading:
         """Address -> (pause after the next call, time of that call)."""
         self._calling: set[str] = set()
         self._company: set[str] = set()
+        self._unreachable: set[str] = set()
+        """Unlisted members that only others reach, as behind a NAT."""
         self._has_news = False
         self._wake = asyncio.Event()
 
@@ -97,8 +100,12 @@ class Spreading:
                         await self._wake.wait()
 
     async def list_members(self) -> None:
-        """Call all members that are here and not on the list yet."""
-        addresses = [at for one in self._unlisted() for at in self._addresses_of(one)[:1]]
+        """Call all members that are here and not on the list yet, or those that reach them."""
+        company = self._node.peers.alive_first_hand()
+        asked = self._unlisted(company)
+        if self._unlisted(self._node.peers.reachability.indirect):
+            asked = list(dict.fromkeys((*asked, *company[:_CALLS_MAX])))
+        addresses = [at for one in asked for at in self._addresses_of(one)[:1]]
         await asyncio.gather(*map(self._exchange, addresses))
 
     def awaited(self) -> list[str]:
@@ -111,13 +118,20 @@ class Spreading:
         company = node.peers.alive_first_hand()
         self._has_news |= not self._company.issuperset(company)
         self._company = set(company)
+        unreachable = set(self._unlisted(node.peers.reachability.indirect))
+        if not unreachable <= self._unreachable:
+            self._backoff.pop(_ANYBODY, None)
+        self._unreachable = unreachable
         self._rng.shuffle(awaited)
-        unlisted = [at for one in self._unlisted() for at in self._addresses_of(one)[:1]]
+        unlisted = [at for one in self._unlisted(company) for at in self._addresses_of(one)[:1]]
         self._rng.shuffle(unlisted)
+        # anybody can announce an address, and must not hold up the calls to members with it
+        room = max(_CALLS_MAX // 2 - len(self._calling & self._foreign.keys()), 0)
+        wanted = list(filter(self._is_due, self._foreign))[:room]
         # one unlisted member at a time, since its ring may list all the others
-        wanted = [*self._foreign, *[at for at in unlisted if self._is_due(at)][:1]]
+        wanted += [at for at in unlisted if self._is_due(at)][:1]
         wanted += [address for one in awaited for address in self._addresses_of(one)]
-        if company and (self._has_news or awaited):
+        if company and (self._has_news or awaited or unreachable):
             wanted.append(_ANYBODY)
         for address in wanted:
             if len(self._calling) < _CALLS_MAX and self._is_due(address):
@@ -129,10 +143,9 @@ class Spreading:
         _, due = self._backoff.get(address, (0.0, -math.inf))
         return address not in self._calling and due <= self._node.clock()
 
-    def _unlisted(self) -> list[str]:
+    def _unlisted(self, nodes: Iterable[str]) -> list[str]:
         ring = self._holder.ring
-        company = self._node.peers.alive_first_hand()
-        return [one for one in company if one not in ring.members and one not in ring.locked_out]
+        return [one for one in nodes if one not in ring.members and one not in ring.locked_out]
 
     def _addresses_of(self, member: str) -> list[str]:
         last = self._node.peers.last_addresses.get(member)

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfl.access import calls, codes, files
-from p2pfl.access.ring import RING_BYTES_MAX, LockOut, Ring
+from p2pfl.access.ring import MEMBERS_MAX, RING_BYTES_MAX, LockOut, Member, Ring
 from p2pfl.cli import pair, retire
 from p2pfl.cli.inspect import format_status
 from p2pfl.errors import ConfigError, ProtectionError, StateError
@@ -92,6 +92,25 @@ async def test_an_earlier_key_or_a_code_reaches_no_route_but_its_own(devices):
     assert await ask(address, sleeper, calls.KEYS_PATH, ring) == 200
     (reply,) = await request_statuses([address], Credentials.observer(key), 60)
     assert reply.outcome == "node"
+
+
+async def test_an_earlier_key_gets_one_answer_on_a_connection(devices):
+    anna = await devices.start("anna")
+    await devices.lock_out("anna")
+    host, port = anna.address.split(":")
+    context, name = Credentials.observer(KEY).client_context(), server_name_for(KEY.tag)
+    reader, writer = await asyncio.open_connection(host, port, ssl=context, server_hostname=name)
+    writer.write(3 * b"GET /none HTTP/1.1\r\nHost: anna\r\n\r\n")
+    assert (await reader.read()).count(b"HTTP/1.1 404") == 1
+    writer.transport.abort()
+
+
+async def test_made_up_members_do_not_keep_the_key_from_changing(devices):
+    await devices.meet("anna", "boris")
+    many = {f"{number:032x}": Member(name="x", has_key=True) for number in range(MEMBERS_MAX)}
+    body, address = Ring.of(KEY).with_members(many).encode(), devices.nodes["anna"].address
+    assert await ask(address, Credentials.observer(KEY), calls.KEYS_PATH, body) == 200
+    assert names((await devices.lock_out("anna"))["members"]) == ["boris"]
 
 
 async def test_a_stream_that_was_opened_under_the_old_key_ends(devices):

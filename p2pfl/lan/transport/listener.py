@@ -121,6 +121,12 @@ def server_name_for(tag: str) -> str:
     return f"{tag}.keys.p2pfl"
 
 
+def tag_named_in(hello: bytes) -> str | None:
+    """The tag that `server_name_for` has put into the untrusted first message of a handshake."""
+    named = _NAMED_KEY.search(hello)
+    return None if named is None else named[1].decode()
+
+
 @dataclass(eq=False, slots=True)
 class Connection:
     """One inbound connection.
@@ -229,6 +235,8 @@ class Listener:
         server_log = logging.Logger(f"{__name__}.server", logging.DEBUG)
         server_log.parent = log
         server_log.addFilter(self._filter_log)
+        if self._handover is not None:
+            app.on_response_prepare.append(self._end_handover)
         runner = web.AppRunner(
             app,
             access_log=None,
@@ -391,11 +399,17 @@ class Listener:
         The name only chooses which authority the caller's certificate must be of.
         """
         hello = connection.socket.recv(_HELLO_BYTES, socket.MSG_PEEK)
-        if self._handover is None or (named := _NAMED_KEY.search(hello)) is None:
+        if self._handover is None or (tag := tag_named_in(hello)) is None:
             return None
-        if (credentials := self._handover.credentials_for(named[1].decode())) is not None:
+        if (credentials := self._handover.credentials_for(tag)) is not None:
             connection.handover_key = credentials.swarm_key
         return credentials
+
+    async def _end_handover(self, request: web.Request, response: web.StreamResponse) -> None:
+        """Give one answer only, since a request for no route would pass no rate limit."""
+        connection = self._connections.get(request.protocol)
+        if connection is not None and connection.handover_key is not None:
+            response.force_close()
 
     def end_connections(self) -> None:
         """Close what was opened under the key before, except for what hands a key over."""
