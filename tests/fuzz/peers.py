@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import re
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import CODECS, Encoded, encode
 from p2pfl.core.exchange.mixing import finish
 from p2pfl.core.membership.directory import Directory
+from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import (
@@ -354,13 +356,15 @@ def _announced(data: bytes, _: Path) -> None:
     seen = parse_record(received.decoded_properties, ["10.0.0.2:4000"])
     if seen is not None:
         assert all(text.isprintable() for text in (seen.node, seen.swarm or "", seen.name or ""))
+        assert seen.name_tag is None or re.fullmatch("[0-9a-f]{16}", seen.name_tag)
         incompatibility(seen, SWARM, LAYOUT.digest, str(wire.VERSION))
 
 
 def _announcements() -> list[bytes]:
     ours = Announcement(NODE, "kitchen", SWARM, LAYOUT.digest, str(wire.VERSION))
     keyed = replace(ours, name="Küche", swarm="key-0123456789abcdef")
-    return [*(one.service(["10.0.0.2"], 4000).text for one in (ours, keyed)), b"\x03v=1"]
+    records = ours, keyed, replace(keyed, name_tag=name_tag(SWARM))
+    return [*(one.service(["10.0.0.2"], 4000).text for one in records), b"\x03v=1"]
 
 
 # --- a stranger's status ------------------------------------------------------------------------
