@@ -204,11 +204,15 @@ async def _post(
     except (aiohttp.ClientError, OSError, ValueError) as error:
         drop_frames(error)
         raise PeerUnreachable(str(error) or type(error).__name__) from None
-    if response.status == HTTPStatus.OK:
-        return callees[-1], answer
-    if response.status == HTTPStatus.NOT_FOUND:
-        raise NoRouteError(callees[-1])
+    if response.status != HTTPStatus.OK:
+        raise _error_of(callees[-1], response.status, answer)
+    return callees[-1], answer
+
+
+def _error_of(node: str, status: int, answer: bytes) -> PeerError:
+    if status == HTTPStatus.NOT_FOUND:
+        return NoRouteError(node)
     why = answer.decode(errors="replace")
-    if response.status == HTTPStatus.GONE and why in get_args(Why):
-        raise RefusedError(cast(Why, why))
-    raise PeerTimeout(f"it answered {response.status}")
+    if status == HTTPStatus.GONE and why in get_args(Why):
+        return RefusedError(cast(Why, why))
+    return PeerTimeout(f"it answered {status}")

@@ -87,7 +87,10 @@ def plan_of(seed, of_nodes):
 class Fleet:
     """The devices of one seed, and their operator; each action is a method."""
 
-    def __init__(self, seed, kinds):
+    config = CONFIG
+    last_action = "retire_the_absent"
+
+    def __init__(self, seed, kinds, make_world=World):
         self.kinds = kinds
         self.rng = rng = np.random.default_rng([seed, 140])
         self.story = []
@@ -96,11 +99,11 @@ class Fleet:
         self.checks = Checks(self.log, self._tell, kinds)
         self._name_count = pick(rng, [1, 2, DEVICES_MAX, DEVICES_MAX])
         self._has_all_classes = bool(rng.integers(2))
-        keys = {"seal": seed % 2 == 0} | ({"privacy": PRIVACY} if kinds.is_private else {})
-        self.world = World(
+        keys = {"seal": self._seals(seed)} | ({"privacy": PRIVACY} if kinds.is_private else {})
+        self.world = make_world(
             seed=seed,
             names=(),
-            config=CONFIG.model_copy(update=keys),
+            config=self.config.model_copy(update=keys),
             learner=lambda place, _: self._program(self.world.hosts[place]),
             step_s=(),
             conditions=Conditions(0.005, 0.5, loss_probability=pick(rng, [0, 0, 0.03])),
@@ -109,6 +112,9 @@ class Fleet:
         self._backups = {}
         self._cuts = []
         self._loops = {}
+
+    def _seals(self, seed):
+        return seed % 2 == 0
 
     def _program(self, host):
         return program_of(host, self.kinds, CONFIG, Tracer(self.log, host, self._has_all_classes))
@@ -145,7 +151,7 @@ class Fleet:
     async def _act(self, plan):
         for _ in range(self.rng.integers(2, 5) + (RELAY in self.kinds.of)):
             await self.join()
-        for kind, seed in [*plan, ("retire_the_absent", 0)]:
+        for kind, seed in [*plan, (self.last_action, 0)]:
             self.rng = np.random.default_rng(seed)
             self.actions_begun += 1
             await getattr(self, kind)()
@@ -198,7 +204,7 @@ class Fleet:
             host = self.world.add_host(f"pi{place % self._name_count}", step_s)
             kind = self.kinds.of[place]
             if kind in LOOPS:
-                self._loops[host] = LoopProgram(self.world, host, kind, CONFIG, self.log)
+                self._loops[host] = LoopProgram(self.world, host, kind, self.config, self.log)
             if self.kinds.has_nats and kind != RELAY:
                 host.site = f"site {place}"
             await self._start(host)
@@ -465,15 +471,19 @@ def play(seed, kinds=None):
 
 
 def play_shrunk(seed, kinds=None):
-    """Leave out each action without which the seed still fails; that takes a run for each."""
     kinds = kinds or kinds_of(seed)
-    plan, fleet = plan_of(seed, kinds), Fleet(seed, kinds)
+    return shrunk(lambda: Fleet(seed, kinds), plan_of(seed, kinds))
+
+
+def shrunk(make_fleet, plan):
+    """Leave out each action without which a plan still fails; that takes a run for each."""
+    fleet = make_fleet()
     result = fleet.play(plan)
     if not result.failures:
         return result
     plan = plan[: fleet.actions_begun]
     for action in reversed(plan):
         shorter = [one for one in plan if one != action]
-        if (found := Fleet(seed, kinds).play(shorter)).failures:
+        if (found := make_fleet().play(shorter)).failures:
             plan, result = shorter, found
     return result

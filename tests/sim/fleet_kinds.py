@@ -177,7 +177,8 @@ class LoopProgram:
 
     def kill(self):
         self._world.kill(self._host)
-        self._task.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     def _main(self, weights, resume):
         host = self._host

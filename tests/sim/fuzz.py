@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import logging
 import sys
 import time
@@ -13,7 +14,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import nullcontext
 from functools import partial
 
-from tests.sim import epochs_fuzz, fleet_fuzz, loop_fuzz, site_fuzz, swarm_fuzz
+from tests.sim import epochs_fuzz, fleet_fuzz, key_fuzz, loop_fuzz, site_fuzz, swarm_fuzz
 from tests.sim.mishaps import Result
 
 OWN_WORLDS = {
@@ -21,8 +22,10 @@ OWN_WORLDS = {
     "loops": loop_fuzz.play,
     "epochs": epochs_fuzz.play,
     "fleets": fleet_fuzz.play,
+    "keys": key_fuzz.play,
 }
 """The fuzzers of what no scenario describes."""
+SHRINKING = {"fleets": fleet_fuzz.play_shrunk, "keys": key_fuzz.play_shrunk}
 
 
 def run(kind: str, seed: int, *, shrinks: bool = False) -> tuple[int, str]:
@@ -31,8 +34,9 @@ def run(kind: str, seed: int, *, shrinks: bool = False) -> tuple[int, str]:
     if kind == "swarms":
         result = swarm_fuzz.play(swarm_fuzz.scenario_of(seed))
         return seed, swarm_fuzz.failure_report(seed, result) if result.failures else ""
-    play = fleet_fuzz.play_shrunk if shrinks else OWN_WORLDS[kind]
-    return seed, report(kind, seed, play(seed))
+    plays = SHRINKING if shrinks else OWN_WORLDS
+    kinds = ("fleets", "keys") if kind == "fleets" else (kind,)  # a fleet has both stories
+    return seed, "\n".join(filter(None, (report(one, seed, plays[one](seed)) for one in kinds)))
 
 
 def report(kind: str, seed: int, result: Result) -> str:
@@ -55,8 +59,9 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--every", type=int, default=100, help="seeds between progress lines")
     parser.add_argument("--shrink", action="store_true", help="shorten the stories of fleets")
     args = parser.parse_args(argv)
-    if args.shrink and args.of != "fleets":
-        parser.error("--shrink needs --of fleets")
+    if args.shrink and args.of not in SHRINKING:
+        parser.error("--shrink needs --of fleets or --of keys")
+    gc.freeze()  # each world collects garbage, and need not look at the modules again
     failed, began = [], time.monotonic()
     for done, (seed, failure) in enumerate(_results(args), start=1):
         if failure:

@@ -1,0 +1,104 @@
+"""Some seeds of the search over pairings and lock-outs, and that it finds planted faults."""
+
+import logging
+
+import pytest
+
+from p2pfl.access import files
+from p2pfl.access.holder import KeyHolder
+from p2pfl.access.keeping import Keys
+from p2pfl.access.ring import Ring
+from p2pfl.access.spreading import Spreading
+from tests.sim import key_fuzz
+from tests.sim.fuzz import report
+from tests.sim.key_world import Credentials
+from tests.tiers import slow_cases
+
+
+@pytest.fixture(autouse=True)
+def _quiet():
+    logging.disable(logging.WARNING)
+    yield
+    logging.disable(logging.NOTSET)
+
+
+def check(seed):
+    fleet = key_fuzz.KeyedFleet(seed)
+    result = fleet.play(key_fuzz.plan_of(seed))
+    assert not result.failures, report("keys", seed, result)
+    assert fleet.agreed, "no two members have ended under a later key"
+    return result
+
+
+@pytest.mark.parametrize("seed", [68, 37, *slow_cases(44, 82)])
+def test_no_lost_device_gets_a_key_and_all_others_end_under_one(seed):
+    """Seeds 68 and 82 have found the last two faults of `PLANTED` in the product."""
+    check(seed)
+
+
+@pytest.mark.slow
+def test_a_seed_tells_the_same_story_again():
+    assert check(68) == check(68)
+
+
+def without_own_device(swarm, ring, device, update=files.update_users_ring):
+    others = {node: one for node, one in ring.members.items() if one.device != device}
+    update(swarm, ring.model_copy(update={"members": others}), device)
+
+
+def only_first_hand(self, nodes, unlisted=Spreading._unlisted):
+    return unlisted(self, [one for one in nodes if one in self._node.peers.alive_first_hand()])
+
+
+PLANTED = {
+    "any id gets a ring": (68, "gives a ring to", [(KeyHolder, "check", lambda *_: None)]),
+    "the old key stays in use": (
+        68,
+        "gives a packet to",
+        [(Credentials, "rekey", lambda *_: None), (Keys, "is_locked_out", lambda *_: False)],
+    ),
+    "an earlier key needs no place on the list": (
+        15,
+        "not meant for it",
+        [(Ring, "admits", lambda self, node, key: node not in self.locked_out)],
+    ),
+    "of two lock-outs at once, one wins": (
+        44,
+        "not meant for it",
+        [(Ring, "covers", lambda self, other: len(self.made) >= len(other.made))],
+    ),
+    "a new key is saved late": (
+        68,
+        "gone back on a key",
+        [(Keys, "_try_to_save", lambda *_: None)],
+    ),
+    "earlier keys are forgotten": (
+        37,
+        "stay under several keys",
+        [(Ring, "all_keys", lambda self: [self.key])],
+    ),
+    "all nodes are of other devices": (
+        37,
+        "a node of the lost device",
+        [(files, "device_mark", lambda _: "")],
+    ),
+    "the user's ring lacks this device": (
+        68,
+        "a member that it must know",
+        [(files, "update_users_ring", without_own_device)],
+    ),
+    "members behind a NAT stay unlisted": (
+        82,
+        "a member that it must know",
+        [(Spreading, "_unlisted", only_first_hand)],
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", PLANTED)
+def test_a_planted_fault_is_found(fault, monkeypatch):
+    seed, failure, patches = PLANTED[fault]
+    for one in patches:
+        monkeypatch.setattr(*one)
+    assert failure in " ".join(key_fuzz.play(seed).failures)
