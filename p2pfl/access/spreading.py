@@ -160,7 +160,8 @@ class Spreading:
             elif able := sorted(self._company - self.unable):
                 self._has_news = False
                 addresses = self._addresses_of(able[self._rng.integers(len(able))])
-                self._has_news |= not (addresses and await self._exchange(addresses[0]))
+                if not (addresses and await self._exchange(addresses[0])):
+                    self._has_news = True  # never `|=`, which would lose news from during the call
         finally:
             self._calling.discard(turn)
         if self._holder.ring.secret == secret:  # else it is called again, to hear that we have it
