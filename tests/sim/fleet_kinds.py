@@ -145,6 +145,9 @@ def devices_in_spec(node):
 class LoopProgram:
     """A training loop on one device, with the file in which it saves its weights."""
 
+    resume = None
+    """What it gives to `join`, unless its kind says False."""
+
     def __init__(self, world, host, kind, config, log):
         self._world, self._host, self._kind, self._log = world, host, kind, log
         keys = config.model_dump(include={"train", "gossip"}, exclude_unset=True)
