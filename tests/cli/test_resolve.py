@@ -164,12 +164,12 @@ def test_status_without_a_name_lists_the_nodes_of_this_device(home, monkeypatch)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("key", [None, KEY.text], ids=["open", "keyed"])
-async def test_every_command_takes_the_name_of_a_node(home, key):
+@pytest.mark.parametrize("access", [{"open": True}, {"key": KEY.text}], ids=["open", "keyed"])
+async def test_every_command_takes_the_name_of_a_node(home, access):
     async def run(command, *arguments):
         return await asyncio.to_thread(command, *arguments)
 
-    here = {"name": "anna", "mdns": False, "bind": "127.0.0.1", "key": key, "step_s": 0.05}
+    here = {"name": "anna", "mdns": False, "bind": "127.0.0.1", "step_s": 0.05} | access
     async with start_node("kitchen", task="digits-numpy", **here) as node:
         journal = default_path("kitchen", "anna") / JOURNAL
         while not (journal.is_file() and read(journal, "started")):  # noqa: ASYNC110

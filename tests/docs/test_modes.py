@@ -119,7 +119,8 @@ def without_a_key(column, folder):
     sites = "".join(f'{site} = "{str(at) * 32}"\n' for at, site in enumerate(THREE, 1))
     roster = written(folder / "roster.toml", f"[sites]\n{sites}")
     table = write(folder / "a.csv", patients(50))
-    return refusal("node", table, "--roster", roster, "--state-dir", folder / "a", *ON_LOOPBACK)
+    options = "--open", "--roster", roster, "--state-dir", folder / "a"
+    return refusal("node", table, *options, *ON_LOOPBACK)
 
 
 def with_privacy(column, folder):
