@@ -31,7 +31,6 @@ asyncio.run(main())
 print(json.dumps(list(sys.modules)))
 """
 UNUSED = (
-    "cryptography.x509",
     "p2pfl.core.links.data_plan",
     "p2pfl.core.privacy",
     "p2pfl.storage.budget_file",

@@ -75,7 +75,8 @@ def test_an_invitation_is_enough_and_torch_is_not_imported(tmp_path):
     text = Invitation("clinics", "ab" * 8, 1234).text
     program = (
         "import sys; from p2pfl.build import config_from_options, prepare\n"
-        "config = config_from_options({'no_data': True, 'state_dir': sys.argv[1]}, where='test')\n"
+        "options = {'no_data': True, 'open': True, 'state_dir': sys.argv[1]}\n"
+        "config = config_from_options(options, where='test')\n"
         "layout = prepare(config, join=sys.argv[2]).learner.layout\n"
         "print(layout.digest, layout.size, 'torch' in sys.modules)"
     )

@@ -77,14 +77,12 @@ async def test_a_key_is_dropped_or_replaced_only_on_request(folder, is_old):
     await folder.run(KEY)
     if is_old:
         folder.as_left_by_0_2()
-    with pytest.raises(ProtectionError, match="open its model to anybody") as refused:
+    with pytest.raises(ProtectionError, match=r"open its model to anybody.*leave out --open"):
         await folder.run(open=True)
     with pytest.raises(ProtectionError, match="share its model under the key"):
         await folder.run(OTHER_KEY)
-    flag, invitation = refused.value.options
-    assert flag == "--join"
-    async with p2pfl.start_node(task=str(folder.task), join=invitation, **folder.local):
-        assert KEY not in (folder.path / PROTECTION).read_text()
+    assert SwarmKey.parse(KEY).tag in await folder.run()  # it keeps the key unasked
+    assert KEY not in (folder.path / PROTECTION).read_text()
     assert "OPEN" in await folder.run(open=True, change_protection=True)
 
 
