@@ -146,7 +146,7 @@ class LoopProgram:
     """A training loop on one device, with the file in which it saves its weights."""
 
     resume = None
-    """What it gives to `join`, unless its kind says False."""
+    """What it gives to `join` with weights that it has loaded, unless it insists on them."""
 
     def __init__(self, world, host, kind, config, log):
         self._world, self._host, self._kind, self._log = world, host, kind, log
@@ -167,7 +167,7 @@ class LoopProgram:
         loaded = self._file if self._kind in (LOADING, INSISTING) else None
         first = np.zeros(LAYOUT.size, np.float32) if loaded is None else loaded
         self._is_ending = self._has_ended = False
-        resume = False if insists or is_new else True if loaded is None else None
+        resume = False if insists or is_new else True if loaded is None else self.resume
         program = in_thread(self._main, first, resume)
         self._task = tasks.create_task(program, context=self._host.context.variables.copy())
         while self._host.node is None:  # noqa: ASYNC110
