@@ -297,7 +297,7 @@ class KeyedWorld(World):
         END.set(end)
         try:
             await end.keys.run()
-        except ProtectionError:
+        except* ProtectionError:
             self._checks.on_dispute(end)
             self.kill(end.host)
 
