@@ -65,6 +65,9 @@ class Strangers:
             for address in peer.addresses[:2] if peer.is_keyed else ():
                 self._on_foreign(address)
         lasting = [peer for peer in strangers if now - self._since[peer.node] >= _PATIENCE_S]
+        if self._holder is not None:  # a sleeper needs no code, and has a warning of its own
+            sleepers = set(self._holder.ring.unconfirmed())
+            lasting = [peer for peer in lasting if peer.node not in sleepers]
         if not lasting or "refused" in warnings:
             warnings.pop("strangers", None)
             return

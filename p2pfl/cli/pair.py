@@ -117,6 +117,11 @@ def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
     )
     if answer["locked_out"] and answer["run_members"]:
         yield f"this run needs {answer['run_members']} sites; `p2pfl retire` ends the wait for one"
+    elif answer["locked_out"]:
+        yield (
+            "as for an absent member, the result may stay the last model that it has trained; "
+            "`p2pfl retire` ends that"
+        )
 
 
 def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:

@@ -187,6 +187,8 @@ async def _request_status(client: aiohttp.ClientSession, scheme: str, address: s
         return StatusReply(address, "node", status)
     if response.status == 403 and IS_BANNED.encode() in body:
         return StatusReply(address, "denied")
+    if _DECLINED in body:
+        return StatusReply(address, "keyed")
     text = body[:_DETAIL_BYTES].decode(errors="replace")
     detail = "" if response.status == 200 else printable(f"{response.status} {text}".strip())
-    return StatusReply(address, "keyed" if _DECLINED in body else "stranger", detail=detail)
+    return StatusReply(address, "stranger", detail=detail)
