@@ -66,16 +66,14 @@ class Reputation:
 
     Attributes:
         bans: the reason of each permanent ban, by peer.
+        has_faults: a peer has got points or a ban.
     """
 
     def __init__(self, config: ReputationConfig, limit: int, max_bans: int = MAX_BANS) -> None:
         self._config, self._limit, self._max_bans = config, limit, max_bans
         self._records: dict[str, _Record] = {}
         self.bans: dict[str, str] = {}
-
-    def __bool__(self) -> bool:
-        """Whether any peer has points or is banned."""
-        return bool(self._records or self.bans)
+        self.has_faults = False
 
     def fault(self, peer: str, reason: str, now: float) -> bool:
         """Record a fault; return True if it starts a suspension."""
@@ -87,7 +85,7 @@ class Reputation:
             return False
         if len(self.bans) >= self._max_bans:
             return self._count(peer, reason, self._config.suspend_at, now)
-        self.bans[peer] = reason
+        self.bans[peer], self.has_faults = reason, True
         self._records.pop(peer, None)
         return True
 
@@ -125,6 +123,7 @@ class Reputation:
         """Add penalty points; return True if they start a suspension."""
         if not points or peer in self.bans:
             return False
+        self.has_faults = True
         decayed = self.points(peer, now)
         record = self._records.get(peer) or _Record()
         put_bounded(self._records, peer, record, self._limit)

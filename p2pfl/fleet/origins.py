@@ -109,14 +109,15 @@ class Origins:
             return False
         if isinstance(body, CatchUp | Model):
             return True
-        is_news = self._stated.get(peer) != self.own
-        was_restored = generation_of(self._state.age) > 0
+        is_news, age = self._stated.get(peer) != self.own, self._state.age
         if isinstance(body, Ack):  # its age may start a download
-            return is_news and was_restored
+            return is_news and generation_of(age) > 0
         if request is not None and isinstance(request.body, Exchange):
-            return is_news or was_restored or _EXTENSION in request.extensions
+            return is_news or _EXTENSION in request.extensions or generation_of(age) > 0
         is_delivered = self._delivered.get(peer) == self.own
-        return isinstance(body, Exchange) and (is_news or was_restored or not is_delivered)
+        return isinstance(body, Exchange) and (
+            is_news or not is_delivered or generation_of(age) > 0
+        )
 
     # --- receiving --------------------------------------------------------------------------------
 

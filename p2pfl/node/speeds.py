@@ -247,11 +247,8 @@ class Speeds:
             return []
         node = self._node
         idle = node.state.rule.schedule.idle_peers
-        return [
-            peer
-            for peer in node.rpc.mixing(tuple(node.peers.trainers()))
-            if peer not in idle and not node.peers.supports(peer, COMMON_END)
-        ]
+        gossiping = node.peers.lacking(node.rpc.mixing(tuple(node.peers.trainers())), COMMON_END)
+        return [peer for peer in gossiping if peer not in idle]
 
     def _slow_warning(self, slow: set[str]) -> str:
         return (

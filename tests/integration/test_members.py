@@ -124,7 +124,7 @@ async def test_members_mix_a_large_model_and_their_sum_stays(fault_model: str) -
         assert moved[:10].any()
         assert moved[-10:].any()
         for node in (anna, boris):
-            assert not node.trust.reputation
+            assert not node.trust.reputation.has_faults
             assert node.state.reply_cache.arriving_bytes == 0
 
 
@@ -153,7 +153,7 @@ async def test_the_new_owner_of_a_members_address_is_ignored_and_not_penalised()
             assert anna.members.status_of(GHOST.node) is None
             (belief,) = anna.members.members()
             assert (belief.node, belief.direct_version) == (boris.node, (1, 0))
-            assert not anna.trust.reputation
+            assert not anna.trust.reputation.has_faults
 
 
 # --- NaN -----------------------------------------------------------------------------------------

@@ -171,7 +171,7 @@ async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_a
     mean = swarm.vectors().mean(0)
     await asyncio.sleep(40)
     assert np.abs(swarm.vectors() - mean).max() < 0.1
-    assert not any(node.trust.reputation for node in swarm.nodes.values())
+    assert not any(node.trust.reputation.has_faults for node in swarm.nodes.values())
 
 
 @pytest.mark.slow

@@ -222,6 +222,11 @@ class PeerTable:
         heard = self._heard.get(peer)
         return heard is not None and bool(heard.capabilities & int(capability))
 
+    def lacking(self, peers: Iterable[str], capability: Capability) -> list[str]:
+        """Return those of these peers for which `supports` is False."""
+        heard, bits = self._heard, int(capability)
+        return [one for one in peers if one not in heard or not heard[one].capabilities & bits]
+
     def can_call(self, peer: str, capability: Capability) -> bool:
         """Whether a member has a capability, and takes connections from here."""
         reachability = self.reachability

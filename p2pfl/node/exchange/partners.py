@@ -216,7 +216,7 @@ class Partners:
         avoided |= self.rpc.peers.reachability.cannot_be_called()
         if avoided:
             free = tuple([peer for peer in free if peer not in avoided])
-        if self.rpc.trust.reputation:
+        if self.rpc.trust.reputation.has_faults:
             free = tuple([peer for peer in free if self._is_trusted(peer, now)])
         self._offered = free
         choice = Choice(self.rpc.me, free, self.rng, self.rpc, self.masses)

@@ -73,6 +73,7 @@ class PeerSettings:
 
     def __init__(self, learner: Learner, table: PeerTable, recorder: Recorder, limit: int) -> None:
         self._learner = learner
+        self._is_private = bool(learner.budget or learner.has_own_noise)
         self._table = table
         self._adopted = Settings()
         self._recorder = recorder
@@ -104,7 +105,7 @@ class PeerSettings:
 
     def on_packet(self, packet: Packet) -> None:
         """Note the sender's settings; without any, the last ones hold until it restarts."""
-        if not self._has_warned_of_names and unlisted_classes(self._learner):
+        if self._is_private and not self._has_warned_of_names and unlisted_classes(self._learner):
             self._has_warned_of_names = True
             log.warning("nothing is mixed: %s", _UNLISTED_CLASSES.text)
         known = self._peers.get(packet.sender)
@@ -120,7 +121,7 @@ class PeerSettings:
             self._adopt(packet.sender)
 
     def _objection_to(self, peer: str) -> Verdict:
-        if unlisted_classes(self._learner):
+        if self._is_private and unlisted_classes(self._learner):
             return _UNLISTED_CLASSES
         return _NO_OBJECTION if self.objection is None else self.objection(peer)
 
@@ -160,13 +161,13 @@ class PeerSettings:
 
     def differs(self, peer: str) -> bool:
         """Whether this peer's weights mean something else than ours, or may do so."""
-        if not self._objection_to(peer).may_mix:
+        if (self._is_private or self.objection) and not self._objection_to(peer).may_mix:
             return True
         return peer in self._peers and not self._verdict(peer).may_mix
 
     def agreeing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """These peers without those that differ."""
-        if not (self._peers or self.objection or unlisted_classes(self._learner)):
+        if not (self._peers or self.objection or self._is_private):
             return peers
         return tuple(peer for peer in peers if not self.differs(peer))
 
@@ -194,11 +195,7 @@ class PeerSettings:
         if not self._learner.has_data:
             return self._adopted
         settings = self._learner.settings
-        return (
-            settings.without_data
-            if self._learner.budget or self._learner.has_own_noise
-            else settings
-        )
+        return settings.without_data if self._is_private else settings
 
     def _verdict(self, node: str) -> Verdict:
         peer = self._peers[node]

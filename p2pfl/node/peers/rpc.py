@@ -283,7 +283,7 @@ class Rpc:
         self, body: Body, to: str, given: Mapping[str, bytes] | None, request: Packet | None
     ) -> dict[str, bytes]:
         found: dict[str, bytes] = {}
-        if self.peers.was_heard(to):
+        if was_heard := self.peers.was_heard(to):
             found |= self.peers.reachability.extensions_for(to)
             found |= self.state.rule.extensions(body, request, self.clock())
             if isinstance(body, _WITH_SETTINGS):
@@ -303,7 +303,7 @@ class Rpc:
         # also before the peer is heard, since weights must never arrive without these
         if isinstance(body, Flow):
             found |= pack_ratio(body.mass_ratio)
-        if self._tells_time and isinstance(body, _WITH_TIME) and self.peers.was_heard(to):
+        if self._tells_time and isinstance(body, _WITH_TIME) and was_heard:
             found |= self.state.staleness.time.extensions(to, self.state.age, self.clock())
         for rider in self.weights_riders:
             found |= rider.extensions_for(to, body, request)

@@ -122,7 +122,9 @@ class Trust:
 
     def is_blocked(self, peer: str) -> bool:
         """Whether model transfers with a peer are blocked: it is banned or suspended."""
-        if not (self.denied or self.reputation):  # the usual case, and every exchange asks
+        if not (
+            self.denied or self.reputation.has_faults
+        ):  # the usual case, and every exchange asks
             return False
         return self.is_banned(peer) or self.reputation.is_suspended(peer, self.clock())
 

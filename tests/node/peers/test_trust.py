@@ -478,7 +478,7 @@ async def test_an_invalid_relayed_reply_counts_against_neither_relay_nor_target(
     before = dict(initiator.recorder.counters.by_peer)
     await initiator.peering._probe_through(relay.id, "10.0.0.2:1", way)
     assert initiator.recorder.counters.by_peer == before
-    assert not initiator.trust.reputation
+    assert not initiator.trust.reputation.has_faults
 
 
 @pytest.mark.parametrize("is_honest", [False, True], ids=["lie", "truth"])
@@ -554,7 +554,7 @@ async def test_a_seq_evicted_from_the_detector_is_refused_without_a_fault(swarm:
     assert reply_to(
         node, replace(exchange_packet(node, GOAL, 3), body=QueryOutcome(3))
     ) == Cancelled(3)
-    assert not node.trust.reputation
+    assert not node.trust.reputation.has_faults
     assert not swarm.evidence
     assert reply_to(node, exchange_packet(node, nearby(node, seed=9), 49, sign=True)) is not None
     await asyncio.sleep(1)
