@@ -115,9 +115,8 @@ class Origins:
         if request is not None and isinstance(request.body, Exchange):
             return is_news or _EXTENSION in request.extensions or generation_of(age) > 0
         is_delivered = self._delivered.get(peer) == self.own
-        return isinstance(body, Exchange) and (
-            is_news or not is_delivered or generation_of(age) > 0
-        )
+        is_due = is_news or not is_delivered
+        return isinstance(body, Exchange) and (is_due or generation_of(age) > 0)
 
     # --- receiving --------------------------------------------------------------------------------
 

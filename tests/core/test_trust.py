@@ -52,7 +52,7 @@ def test_crashes_slowness_and_lost_messages_cost_nothing():
     for reason in ("timeout", "unreachable", Reason.INCARNATION, Reason.STALE_SEQ, Reason.SWARM):
         for _ in range(1000):
             assert not table.fault("a", reason, 0.0)
-    assert not table
+    assert not table.has_faults
 
 
 def test_a_minute_of_distance_refusals_suspends_nobody():

@@ -122,9 +122,8 @@ class Trust:
 
     def is_blocked(self, peer: str) -> bool:
         """Whether model transfers with a peer are blocked: it is banned or suspended."""
-        if not (
-            self.denied or self.reputation.has_faults
-        ):  # the usual case, and every exchange asks
+        # the usual case, and every exchange asks
+        if not (self.denied or self.reputation.has_faults):
             return False
         return self.is_banned(peer) or self.reputation.is_suspended(peer, self.clock())
 
