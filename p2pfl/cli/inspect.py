@@ -145,7 +145,7 @@ def _peer(seen: PeerAnnouncement, swarm: str | None, layout: str | None) -> dict
 
     mismatch = incompatibility(seen, swarm, layout, str(wire.VERSION))
     if mismatch is None and swarm is None and is_keyed(seen.swarm):
-        mismatch = "its swarm is closed; `p2pfl pair` at a member admits this device"
+        mismatch = "its swarm is closed; `p2pfl pair` at a member admits this device, or a --cert"
     return {
         "name": seen.name or "?",
         "node": (seen.node or "?")[:8],

@@ -61,5 +61,5 @@ def test_hints_cover_strict_swarms_too() -> None:
     keyed = "key-79ce26d7e3d89333"
     seen = PeerAnnouncement(("127.0.0.1:1",), node="a" * 32, swarm=keyed, layout="b" * 16)
     assert _peer(seen, None, None)["compatible"] == (
-        "no: its swarm has a key; give it with --key-file, in a strict swarm with --cert"
+        "no: its swarm is closed; `p2pfl pair` at a member admits this device, or a --cert"
     )

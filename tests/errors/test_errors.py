@@ -60,6 +60,7 @@ def test_a_peers_fault_is_never_taken_for_ours():
         CodeError,
         errors.RuleError,
         errors.SaveError,
+        errors.PartialResultError,
         StateError,
         ProtectionError,
         LearnerError,

@@ -137,7 +137,7 @@ async def test_status_peers_and_doctor_need_the_key(
     row = peer(knowing, drawn)
     assert (row["name"], row["compatible"]) == ("anna", "yes")
     assert peer(guessing, drawn)["compatible"] == (
-        "no: its swarm is closed; `p2pfl pair` at a member admits this device"
+        "no: its swarm is closed; `p2pfl pair` at a member admits this device, or a --cert"
     )
 
     # all nodes on this device are local ones to the doctor

@@ -42,7 +42,7 @@ async def look(large, small, seed=0, failure="silent", answer="node"):
         ({"large": 0, "small": 0.5, "failure": "stranger"}, "wrong", "loses packets"),
         ({"large": 0, "small": 1, "failure": "lossy"}, "wrong", "or is slow"),
         ({"large": 0.5, "small": 1}, "info", "loses packets"),
-        ({"large": 0.5, "small": 1, "answer": "keyed"}, "wrong", "a swarm with a key"),
+        ({"large": 0.5, "small": 1, "answer": "keyed"}, "wrong", "a closed swarm"),
     ],
 )
 def test_each_kind_of_link_gets_its_own_advice(link, verdict, fix):
