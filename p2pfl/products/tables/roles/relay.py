@@ -24,6 +24,7 @@ from p2pfl.products.tables.columns.table import name_key
 from p2pfl.products.tables.model.carry_over import carry_over
 from p2pfl.products.tables.model.network import Network
 from p2pfl.products.tables.spec.agreement import Offer, best_offer
+from p2pfl.products.tables.spec.denials import denied_sites, told_of
 from p2pfl.products.tables.spec.published import OFFER, SUMMARY, TASK_LABEL, reader_of
 from p2pfl.products.tables.spec.spec_file import spec_of_model
 
@@ -135,6 +136,10 @@ class RelaySpecs:
     ) -> dict[str, Offer]:
         """The sites' specs that may replace this member's model, by site."""
         offers = self._offers.read(one for one in documents if one.author != node.id)
+        # a site that has left a denied one out has another model, so it can tell that only here
+        stated = {at: one.denials or () for at, one in offers.items()}
+        denied = denied_sites(told_of(node.denials), stated)
+        offers = {at: one for at, one in offers.items() if at not in denied}
         if self._spec is not None:  # other members without data only repeat what sites offer
             sites = {one.author for one in documents if one.name == SUMMARY.name and one.data}
             offers = {at: one for at, one in offers.items() if at in sites or one.is_pinned}
