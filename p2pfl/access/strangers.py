@@ -109,6 +109,8 @@ class Strangers:
             )
         elif self._holder is None:
             fix = "start it with a certificate of this swarm, from `p2pfl cert issue`"
+        elif peer.is_keyed and self._is_member(peer):  # this node may be the one with a lost key
+            fix = "run `p2pfl pair` at the one with the newer key, and give the other `--join CODE`"
         else:
             pair = f"p2pfl pair --at {shell.quote(self._at)}"
             fix = f"run `{pair}` here, and start that node with `--join CODE`"
