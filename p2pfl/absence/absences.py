@@ -261,7 +261,12 @@ class Absences:
         return np.floor(0.75 * 2.0 ** bits.astype(float)) if bits.any() else None
 
     def at_risk(self, model: Provenance) -> list[str]:
-        """Name those without whom this model has trained on, unless all their classes are kept."""
+        """Name those without whom this model has trained on, unless all their classes are kept.
+
+        Members whose data were like the others' cannot be forgotten.
+        """
         away = self._surely_away(self._record.away - self._protected)
+        if (shared := self._shared.model) and shared.provenance.has_like_data:
+            away = [one for one in away if one not in shared.provenance.contributors]
         missed = (one for one in away if model.has_drifted or one not in model.contributors)
         return sorted({self._record.known[one].name for one in missed})
