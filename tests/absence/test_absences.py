@@ -132,9 +132,8 @@ def test_the_next_run_keeps_nothing_of_a_member_that_has_withdrawn():
         assert kept(a) == [2]
         for host in a, b:
             host.node.member_record.on_run(2)
-        assert "c" not in [
-            one.name for one in (await a.node.mode.absences.before_checkpoint()).members
-        ]
+        await a.node.checkpointer.save()
+        assert "c" not in [one.name for one in a.disk.load().provenance.node_state.members]
         await asyncio.sleep(2)
         assert kept(a) == []
 

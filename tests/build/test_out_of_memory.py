@@ -61,10 +61,10 @@ async def test_nodes_save_and_stop_when_they_cannot_mix(tmp_path, monkeypatch, c
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "place", ["shared_model.SharedModel.copy_if_shared", "sealer.Sealer._answer"]
+    "place", ["absence.shared_model.SharedModel.copy_if_shared", "results.sealer.Sealer._answer"]
 )
 async def test_a_node_saves_and_stops_when_it_cannot_keep_or_seal(tmp_path, monkeypatch, place):
-    monkeypatch.setattr(f"p2pfl.results.{place}", exhaust)
+    monkeypatch.setattr(f"p2pfl.{place}", exhaust)
     with pytest.raises(OutOfMemoryError, match=SENTENCE):
         await run(tmp_path)
     assert newest(tmp_path).saved.is_last

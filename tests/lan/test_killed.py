@@ -45,6 +45,7 @@ from contextlib import ExitStack
 from pathlib import Path
 import numpy as np
 import p2pfl.lan
+import p2pfl.storage
 from p2pfl.core.events import Cycle, Started
 from p2pfl.core.parameters import Entry, Layout
 from p2pfl.storage.checkpoint_file import Checkpoints
@@ -52,7 +53,7 @@ from p2pfl.storage.identity import StateDir
 from p2pfl.storage.journal import SqliteJournal, events
 from p2pfl.ports import Checkpoint
 
-LAN = str(Path(p2pfl.lan.__file__).parent)
+TRACED = tuple(str(Path(one.__file__).parent) for one in (p2pfl.lan, p2pfl.storage))
 LAYOUT = Layout((Entry("w", (300,)),))
 
 def session(path, ack):
@@ -88,7 +89,7 @@ def killed(path, at):
         lines = 0
         def traced(frame, event, _):
             nonlocal lines
-            if not frame.f_code.co_filename.startswith(LAN):
+            if not frame.f_code.co_filename.startswith(TRACED):
                 return None
             if event == "line":
                 lines += 1

@@ -69,7 +69,8 @@ def node_of(package, *, mode, **arguments):
     if package == TODAY:
         return module(package, "node").Node(mode=mode, **arguments)
     node = module(package, "node").Node(**arguments)
-    node.member_record = node.keeper.shared.record  # where the world and the checks look for it
+    if node.keeper is not None:  # where the world and the checks look for it
+        node.member_record = node.keeper.shared.record
     return node
 
 

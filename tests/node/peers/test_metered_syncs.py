@@ -1,6 +1,7 @@
 """Documents reach a node with a data plan, and leave it, without using the plan up."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -27,7 +28,7 @@ async def test_idle_peers_leave_a_plan_its_pace(swarm, release, monkeypatch):
     if release == last_release.LAST and not last_release.is_available():
         pytest.skip("needs git and the commit of the last release")
     box = start(swarm, "a1", throttle=PLAN)
-    monkeypatch.setattr("tests.node.swarm.Node", last_release.module(release, "node").Node)
+    monkeypatch.setattr("tests.node.swarm.Node", partial(last_release.node_of, release))
     peers = [start(swarm, name) for name in NAMES[1:3]]
     publish(peers[0], b"news")
     await asyncio.sleep(120)
