@@ -40,6 +40,10 @@ rarely moves along its own data, and ends up to a point lower at such a rate."""
 MEMORY_STEPS = 18
 """m spans at least so many steps, or it would resonate with an optimizer's own momentum of about
 ten. Two Adam loops with K = 2 would lose three points, and eight nodes with K = 1 diverge."""
+LONG_CYCLE = 20
+"""The trust ratio is for cycles of so many steps. m turns within a few cycles, so its noise moves
+the weights as a random walk, whose reach in a given number of steps grows with the root of K. A
+swarm with shorter cycles can thus bear a higher ratio, and needs it: it would learn more slowly."""
 UNMIXED_CYCLES = 25
 """Momentum outlasts a mix by so many cycles, which covers long round trips. Without an end, a node
 that is cut off would go on along its own data at up to ten times its learning rate."""
@@ -256,9 +260,15 @@ class Momentum(Stage):
         return 1 / (1 - self.estimate.beta) if is_acting else 1.0
 
     @property
-    def slowness(self) -> float:
-        """How many steps the peers take for one of this node; at least 1."""
-        return max(self._peers_steps / self._own_steps, 1.0) if self._own_steps else 1.0
+    def leeway(self) -> float:
+        """How many times the trust ratio a step of this node may go; at least 1.
+
+        A slow node's step must keep up with several of its peers'. See also `LONG_CYCLE`.
+        """
+        if not self._own_steps:
+            return 1.0
+        steps = max(self._own_steps, self._peers_steps)
+        return (steps if steps > LONG_CYCLE else (steps * LONG_CYCLE) ** 0.5) / self._own_steps
 
     def ignore_mixes(self, mixes: int) -> None:
         """Count only the mixes after so many."""

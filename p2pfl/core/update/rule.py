@@ -229,11 +229,8 @@ class UpdateRule:
         return norm
 
     def _bound(self) -> Callable[[slice, Vector, Vector], None] | None:
-        """The trust ratio for steps at the highest level.
-
-        A slow node's step must keep up with several of its peers', so it may go that much farther.
-        """
-        rate = self.factors.rate * self.schedule.own.rate / self.momentum.slowness
+        """The trust ratio for steps at the highest level."""
+        rate = self.factors.rate * self.schedule.own.rate / self.momentum.leeway
         return None if self.trust is None else partial(self.trust.bound, rate)
 
     def on_cycle(self, steps: int, cycle_s: float, round_trip_s: float, now: float) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from p2pfl.core.parameters import Entry, Layout, chunks
 from p2pfl.core.update.guard import RECOVERY_CYCLES, SHARE_MIN, SPIKE, Guard
+from p2pfl.core.update.momentum import LONG_CYCLE
 from p2pfl.core.update.trust import NORM_MIN, TRUST_RATIO, Trust
 from p2pfl.node.status import describe
 from tests.node.swarm import Quadratic, virtual
@@ -111,6 +112,17 @@ async def test_nodes_heed_the_ratio_unless_the_user_sets_the_momentum(
     await asyncio.sleep(10)
     assert describe(nodes[0])["momentum_factor"] == pytest.approx(factor)
     assert (max(learners[0].ratios) < 2 * TRUST_RATIO) == is_bounded
+
+
+@pytest.mark.parametrize(("steps", "leeway"), [(2 * LONG_CYCLE, 1), (LONG_CYCLE // 4, 2)])
+@virtual
+async def test_a_swarm_with_short_cycles_has_a_higher_ratio(swarm, steps, leeway):
+    learners = [Observed() for _ in range(3)]
+    for n, one in enumerate(learners):
+        one.learning_rate = 0.01 / steps
+        swarm.start(f"n{n}", one, train={"steps_max": steps})
+    await asyncio.sleep(10)
+    assert max(learners[0].ratios[4:]) == pytest.approx(leeway * TRUST_RATIO, rel=0.15)
 
 
 @virtual
