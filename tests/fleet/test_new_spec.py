@@ -37,14 +37,15 @@ def test_it_comes_first_and_lasts_or_is_left_to_the_next_node(turns_later, gener
                 await asyncio.sleep(0)
             await restore(old, "latest", is_study=False)
 
-        if turns_later < 0:
-            asking = asyncio.create_task(ask())
-        specs.put_nowait(old.learner)
-        if turns_later >= 0:
-            asking = asyncio.create_task(ask())
-        await asyncio.sleep(3)
-        assert host.node is not old
-        is_confirmed = not asking.cancel()
+        async with asyncio.TaskGroup() as tasks:
+            if turns_later < 0:
+                asking = tasks.create_task(ask())
+            specs.put_nowait(old.learner)
+            if turns_later >= 0:
+                asking = tasks.create_task(ask())
+            await asyncio.sleep(3)
+            assert host.node is not old
+            is_confirmed = not asking.cancel()
         return is_confirmed, generation_of(old.state.age), generation_of(host.node.state.age)
 
     assert world.play(story) == (bool(generation), generation, generation)

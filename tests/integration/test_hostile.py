@@ -440,13 +440,14 @@ async def deceived(
             reply = Cancelled(getattr(packet.body, "seq", 0))
         if isinstance(reply, bytes | web.StreamResponse):
             return web.Response(body=reply) if isinstance(reply, bytes) else reply
-        body = wire.header(stranger.packet(reply))
+        body = wire.header(stranger.packet(reply, recipient=packet.sender))
         with suppress(AttributeError):
             body += reply.payload.data.tobytes()  # type: ignore[union-attr]
         return web.Response(body=body)
 
     async with under_attack(nodes) as (stranger, _), serving(lie) as stranger.address:
-        await stranger.ask(stranger.packet(Probe()))
+        # a mere hello tells no release, and so gets no weights
+        await stranger.ask(stranger.packet(Probe(), recipient=stranger.status["node"]))
         now = await stranger.victim.until(
             lambda now: sent["exchange"] >= 20 and now["refusals"].get(stranger.id)
         )

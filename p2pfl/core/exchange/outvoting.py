@@ -139,7 +139,8 @@ def _neglected_classes(
     """Return which classes count too little, if each member's steps are so many times the mean."""
     intended = np.array([shares[one] * own / own.sum() for one, own in rows.items()])
     actual = np.array([paces[one] for one in rows]) @ intended
-    return np.less(actual, TOO_LITTLE * intended.sum(axis=0))
+    neglected: NDArray[np.bool_] = actual < TOO_LITTLE * intended.sum(axis=0)
+    return neglected
 
 
 def _distance(rows: NDArray[np.float64], other: NDArray[np.float64]) -> float:

@@ -51,7 +51,7 @@ def loss(truth: NDArray[Any], predicted: NDArray[np.float64]) -> float:
 def rankable(truth: NDArray[Any], people: People = EACH_ROW) -> list[int]:
     """The classes with enough people, and enough others, to publish an AUC against the rest."""
     large = np.flatnonzero(people.counts(truth) >= CELL_ROWS)
-    return [one for one in large if people.are_enough(truth != one)]
+    return [int(one) for one in large if people.are_enough(truth != one)]
 
 
 def auc(is_positive: NDArray[np.bool_], scores: NDArray[np.float64]) -> float:
