@@ -91,7 +91,7 @@ class Counter:
         if self._run.quota is not None:
             self._run.quota.count()
         elif batches:
-            self._run.progress.count(batches)
+            self._run.progress.count(batches, is_one_step=True)
 
     def take_batch(self) -> bool:
         """Call before the script gets a batch; False if its quota has none left."""

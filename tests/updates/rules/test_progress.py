@@ -130,6 +130,16 @@ def test_a_member_falls_short_by_little_work_or_a_late_absence(
     assert shortfall(work, at(progress)) == sentence
 
 
+@pytest.mark.parametrize(
+    ("batches", "is_one_step", "is_short"),
+    [(100, True, False), (20, True, True), (100, False, True)],
+)
+def test_the_batches_of_one_long_step_are_no_absence(batches, is_one_step, is_short):
+    second = member(Work(seat(2, 100)), Work(seat(1, 100), 160, at(0.8)))
+    second.count(batches, is_one_step=is_one_step)
+    assert ("took no step from 0%" in shortfall(second.own, DONE)) == is_short
+
+
 def test_only_an_absence_that_goes_on_is_warned_of():
     away = Work(seat(1, 100), 20, at(0.2))
     assert in_sight(away, at(0.45), 0) == "n1 has taken no step since 20% of the run"

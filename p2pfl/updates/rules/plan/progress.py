@@ -135,12 +135,18 @@ class SwarmProgress:
             self._update_batches = published - max(self._published, self._dropped)
             self._published = published
 
-    def count(self, batches: int) -> None:
-        """Count batches that this member has trained on."""
+    def count(self, batches: int, *, is_one_step: bool = False) -> None:
+        """Count batches that this member has trained on.
+
+        Args:
+            is_one_step: none could be counted sooner, so their share of the run is no absence.
+        """
         own, now = self.own, self.value()
         idle = own.idle_from, own.idle_until
         # Where each update spans much of the run, the progress jumps although nobody is absent.
         jump = own.reached * max(self._update_batches - 1, 0) // max(own.batches, 1)
+        if is_one_step:
+            jump = max(jump, (batches - 1) * DONE // own.plan)
         # in a very short run, a single step of another member is a long time
         if LONG * (now - own.reached - jump) > now and (now - own.reached) * own.plan > 2 * DONE:
             idle = own.reached, now
