@@ -438,6 +438,7 @@ class PlannedRun(SealedRun):
             self.company.warn_of_shortfalls()
         if course.phase in BEFORE_END:
             self._arrivals.observe()
+        self._arrivals.observe_line()
 
     def _follow_end(self) -> None:
         """End if the run has its final seal, if a member asks for that, or if all work is done."""

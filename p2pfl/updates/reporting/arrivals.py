@@ -48,12 +48,6 @@ class Arrivals:
         overdue = {peer for peer, mark in lacking.items() if self._waits.seconds(mark) > most_s}
         for peer, link in gossip.links.items():
             link.is_overdue = peer in overdue and len(overdue) < len(gossip.links)
-        if not self._crowded and (
-            text := self._member.pace.capacity.warning(len(self._member.present))
-        ):
-            self._crowded = text
-            self._node.progress.warnings.append(text)
-            log.warning("%s", text)
         if overdue - self._told:
             self._told |= overdue
             log.warning(
@@ -62,3 +56,15 @@ class Arrivals:
                 printable(list_text(sorted(peers.peer(peer).name for peer in overdue))),
                 duration_text(most_s),
             )
+
+    def observe_line(self) -> None:
+        """Warn once of a line that is too small.
+
+        Call it while the run ends too: on such a line, few updates may have arrived until then.
+        """
+        if not self._crowded and (
+            text := self._member.pace.capacity.warning(len(self._member.present))
+        ):
+            self._crowded = text
+            self._node.progress.warnings.append(text)
+            log.warning("%s", text)
