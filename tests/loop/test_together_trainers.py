@@ -3,13 +3,14 @@
 import asyncio
 import warnings
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, PartialResultError
 from tests.loop.test_epochs_trainers import BOTH, BY_STEPS, HF, LIGHTNING, ON_PLATEAU, have_one_seal
 from tests.loop.trainers import EPOCHS, STEPS, Fit
 from tests.tiers import extended_case
@@ -39,6 +40,11 @@ def member(name, folder, library, options=(), *, patience=99, **joins):
 def unlike(loops, *arguments, small_s=0.5, **options):
     loops.host("large", 1.0), loops.host("small", small_s)
     return [member(name, *arguments, **options) for name in ("large", "small")]
+
+
+def ends_partial(fit):
+    with pytest.raises(PartialResultError, match="small took no step"):
+        fit()
 
 
 def best_of(fit):
@@ -171,7 +177,7 @@ def test_a_score_that_lacks_a_member_counts_only_once_it_is_given_up(
     options = ON_PLATEAU | {"num_train_epochs": 9} if library == HF else options
     large, small = unlike(loops, tmp_path, library, options, patience=2, wait_minutes=wait_minutes)
     large.offset, small.fails_at = 4.0, 11
-    loops.together(large=large, small=small)
+    loops.together(large=partial(ends_partial, large), small=small)
     assert len(small.scores) == 1
     assert large.scores[1] > large.scores[0]
     assert "the score lacks small" in caplog.text
@@ -215,7 +221,7 @@ def test_a_restarted_trainer_comes_to_the_next_meeting(loops, tmp_path, library,
 def test_a_trainer_that_decides_nothing_does_not_wait(loops, tmp_path, library):
     large, small = unlike(loops, tmp_path, library, small_s=12.0)
     large.options = small.options = {}
-    loops.together(large=large, small=small)
+    loops.together(large=partial(ends_partial, large), small=partial(ends_partial, small))
     assert large.weights == small.weights
     assert len(small.epochs) < len(large.epochs) == EPOCHS
 

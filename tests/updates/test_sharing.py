@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.wire.messages import CopyModel, Exchange, Pull
-from p2pfl.errors import RunError
+from p2pfl.errors import PartialResultError, RunError
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import Script, add_host, have_one_result, play
@@ -98,8 +98,13 @@ def test_updates_do_not_grow_while_no_call_gets_through(loops):
             sizes.append(pace.count)
             await asyncio.sleep(0.05)
 
+    def survivor():
+        with pytest.raises(PartialResultError, match="b did not sign"):
+            Walker("a")()
+
+    survivor.name = "a"
     loops.host("b").down_bytes_per_s = 50_000
-    play(loops, Walker("a"), Walker("b"), meanwhile=cut)
+    play(loops, survivor, Walker("b"), meanwhile=cut)
     assert max(sizes) == sizes[0] < 4000
 
 
@@ -141,13 +146,13 @@ def test_a_short_sleep_loses_no_step(loops, caplog):
     assert not caplog.text
 
 
-def test_a_long_sleep_is_named_in_time_and_makes_the_run_partial(loops, caplog, capsys):
+def test_a_long_sleep_is_named_in_time_and_makes_the_run_partial(loops, caplog):
     a, b = sleeper(loops, 1, 6)
     assert have_one_result(a, b, is_partial=True)
     assert "at_least=0.5" in caplog.text
-    last_line = capsys.readouterr().err
-    assert re.search(r"the result is partial, as b took no step from \d+% to [89]\d%", last_line)
-    assert f"Steps: a {len(a.seen)} of 200; b " in last_line
+    for error in a.partial, b.partial:
+        assert re.search(r"the result is partial, as b took no step from \d+% to [89]\d%", error)
+        assert f"Steps: a {len(a.seen)} of 200; b " in error
 
 
 def test_with_at_least_the_schedule_waits_for_a_sleeper(loops):
@@ -165,13 +170,13 @@ def test_the_wait_of_at_least_has_a_limit(loops):
     assert a.end["share"] < 0.6
 
 
-def test_the_wait_for_a_large_member_that_hangs_has_a_limit(loops, capsys):
+def test_the_wait_for_a_large_member_that_hangs_has_a_limit(loops):
     large = Script("a", wait_for=2, after_epoch=lambda swarm, epoch: epoch == 0 and sleep(400))
     small = Script("b", 4, wait_for=2, options={"wait_minutes": 0.1})
     loops.world.loop.call_at(20, loops.world.kill, loops.host("a"))
     play(loops, large, small)
     assert have_one_result(small, is_partial=True)
-    assert "a took no step for 6 s" in capsys.readouterr().err
+    assert "a took no step for 6 s" in small.partial
 
 
 def test_small_updates_are_not_lost_in_half_precision(loops):

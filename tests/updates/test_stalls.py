@@ -6,6 +6,7 @@ import re
 import numpy as np
 import pytest
 
+from p2pfl.errors import PartialResultError
 from p2pfl.sim.faults import Conditions
 from tests.loop.epochs import Script, play
 from tests.loop.programs import Loops, join
@@ -26,10 +27,14 @@ def run(stall_s, run_s, bytes_per_s=None):
     def script(name):
         rng, sizes = np.random.default_rng(ord(name)), []
         weights = np.zeros(SIZE, np.float32)
-        with join(weights, name=name) as swarm:
-            for _ in swarm.steps(80, wait_for=3):
-                weights = swarm.mix(weights + rng.normal(0, 0.01, SIZE).astype(np.float32))
-                sizes.append(loops.host(name).node.current_run.member.pace.count)
+        try:
+            with join(weights, name=name) as swarm:
+                for _ in swarm.steps(80, wait_for=3):
+                    weights = swarm.mix(weights + rng.normal(0, 0.01, SIZE).astype(np.float32))
+                    sizes.append(loops.host(name).node.current_run.member.pace.count)
+        except PartialResultError as error:  # c may stand still for too much of the run
+            if not re.match("the result is partial, as c took [^,;]*;", str(error)):
+                raise
         found[name] = sizes, swarm.status()["progress"], swarm.result()
 
     async def story():

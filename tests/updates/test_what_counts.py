@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 import pytest
 
+from p2pfl.errors import PartialResultError
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
 from tests.tiers import slow_cases
@@ -68,7 +69,8 @@ def test_a_module_in_16_bits_takes_in_updates_between_its_own(monkeypatch):
     def program(name):
         model, seen = torch.nn.Linear(2, 1, bias=False, dtype=torch.bfloat16), set()
         values = model.weight.detach().zero_()[0]
-        with join(model, name=name) as swarm:
+        # b holds its steps back until the end, so a has no part in the later half of the run
+        with pytest.raises(PartialResultError, match="a took no"), join(model, name=name) as swarm:
             for step in swarm.steps(STEPS, wait_for=2):
                 values["ab".index(name)] += 1 / 8
                 swarm.step()
