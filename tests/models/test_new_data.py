@@ -143,8 +143,7 @@ async def test_all_members_come_to_serve_new_data(swarm, tmp_path, members, has_
     rows["a2"] += list(NINES)
     await asyncio.sleep(12)
     assert {node.result().name for node in others} == {"mean"}
-    if members == 12:
-        await asyncio.sleep(4)  # one member's class needs more exchanges to reach them all
+    await asyncio.sleep(4)  # one member's class needs more exchanges to reach them all
     assert min(map(recall, others)) > 0.7
 
 
