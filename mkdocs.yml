@@ -19,9 +19,7 @@ nav:
       - A node in an async application: service.md
   - Concepts:
       - How a node works: node.md
-      - Discovery: discovery.md
       - Churn: churn.md
-      - Which model you get: which-model.md
       - Choose a way to train: modes.md
       - Glossary: glossary.md
   - Train:
@@ -29,9 +27,7 @@ nav:
       - Your training loop: training-loop.md
       - A run by epochs: epochs.md
       - Decide together: together.md
-      - Lockstep: lockstep.md
-      - The end of a run: results.md
-      - Seals and checkpoints: seals.md
+      - The end of a run, and which model you get: results.md
   - Operate:
       - Operate a swarm: operate.md
       - Deployment: deployment.md
@@ -41,11 +37,9 @@ nav:
       - Upgrading: upgrading.md
   - Simulate and test:
       - Tests with churn: testing.md
-      - Scenarios: scenarios.md
-      - Scenario scripts: scripts.md
+      - Scenarios and the simulator: scenarios.md
+      - Scenario scripts, sweeps and replays: scripts.md
       - Rehearse your own script: programs.md
-      - Sweeps and replays: sweeps.md
-      - Simulator: simulator.md
   - Protect:
       - Keys: keys.md
       - Differential privacy: privacy.md
@@ -69,18 +63,11 @@ nav:
       - Tutorial: tutorial.md
       - Prepare your data: data.md
       - Run a study: study.md
-      - Join in a browser: join-page.md
       - Read the report: report.md
       - Use the model: predictions.md
       - Secure sums: sums.md
-      - In detail:
-          - Tables: tables.md
-          - Table formats: table-files.md
-          - Statistics of tables: statistics.md
-          - Images and text: media.md
-          - Details of the report: report-details.md
-          - Serving and ONNX: serving.md
-          - Questions by secure sums: sum-questions.md
+      - Tables and their statistics: tables.md
+      - Images and text: media.md
 
 theme:
   name: material

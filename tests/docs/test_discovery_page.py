@@ -1,4 +1,4 @@
-"""A client that knows only docs/discovery.md finds a real node with plain zeroconf, on loopback."""
+"""A client that knows only docs/node.md finds a real node with plain zeroconf, on loopback."""
 
 import asyncio
 import re
@@ -16,7 +16,7 @@ from tests.docs.reading import ROOT
 
 pytestmark = pytest.mark.slow
 
-PAGE = (ROOT / "docs/discovery.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/node.md").read_text("utf-8").split("\n## Discovery\n")[1].split("\n## ")[0]
 EXAMPLE = dict(re.findall(r"^\| `(\w+)` \| `(\w+)` \|", PAGE, re.M))
 TIMEOUT_S = 60
 

@@ -242,7 +242,7 @@ class Checks:
         trainers = log.device[updates_in(served.weights) & is_named]
         sealed = log.device[updates_in(result.weights)]
         sealers, sharers = (set(log.node[updates_in(one.weights)]) for one in (result, served))
-        # by docs/which-model.md, neither need cover two trainings that met while members are away
+        # by docs/results.md, neither need cover two trainings that met while members are away
         if served.name == SHARED and not sealers <= sharers:
             return
         if (hidden := np.setdiff1d(trainers, sealed)).size:
@@ -259,7 +259,7 @@ class Checks:
                 "exports": updates_in(host.disk.choose().saved.weights),
             }
             for verb, model in models.items():
-                # by docs/seals.md, a kept model may have updates that a crash has cost
+                # by docs/results.md, a kept model may have updates that a crash has cost
                 if 2 * (model & (own | self._unsaved)).sum() < model.sum():
                     self.fail(f"d{host.place} {verb} another training: {self._log.text(model)}")
                 self._check_restore(host, verb, model, known)
@@ -307,7 +307,7 @@ class Checks:
         owed, self.memory[host].owed = self.memory[host].owed, []
         replaced = [one.provenance for one in host.disk.listing().models if one.reason == REPLACED]
         for at, lost, steps in owed:
-            # by docs/which-model.md, the last one stays, and a number of the longest before it
+            # by docs/results.md, the last one stays, and a number of the longest before it
             longer = [one for one in replaced[1:] if steps_of(one.age) > steps]
             if at < owed[-1][0] and len(longer) >= REPLACED_MAX - 1:
                 continue
@@ -325,7 +325,7 @@ class Checks:
 
     def _check_export(self, host, export, status, members):
         awaited = set(self.absent_ids(members, status)) & host.node.member_record.known.keys()
-        if awaited:  # by docs/which-model.md, the result is then from before they left
+        if awaited:  # by docs/results.md, the result is then from before they left
             return
         lacking = self._places(members) - set(self._log.device[export].tolist())
         if lacking:
