@@ -189,21 +189,17 @@ class PeerTimes:
     Attributes:
         bandwidth: the best rate of the last four transfers, if it is below `slow_bytes_per_s`:
             then this node's line is slow, or those of all its peers. Otherwise infinite.
+        is_slow: all recent transfers were slow.
         kept: peers that are never evicted.
     """
 
     def __init__(self, limit: int, slow_bytes_per_s: float = 0.0) -> None:
-        self.bandwidth = math.inf
+        self.bandwidth, self.is_slow = math.inf, False
         self.kept: frozenset[str] = frozenset()
         self._limit, self._slow_bytes_per_s = limit, slow_bytes_per_s
         self._latest_rates: tuple[float, ...] = ()
         self._peers: dict[str, PeerRtt] = {}
         self._median_s, self._calls = 0.0, 0
-
-    @property
-    def is_slow(self) -> bool:
-        """Whether all recent transfers were slow."""
-        return self.bandwidth < math.inf
 
     def of(self, peer: str) -> PeerRtt:
         """Return a peer's estimators, creating them if needed."""
@@ -233,7 +229,8 @@ class PeerTimes:
     def _on_rate(self, rate: float) -> None:
         self._latest_rates = (*self._latest_rates[-3:], rate)
         best = max(self._latest_rates)
-        self.bandwidth = best if best < self._slow_bytes_per_s else math.inf
+        self.is_slow = best < self._slow_bytes_per_s
+        self.bandwidth = best if self.is_slow else math.inf
 
     def on_congestion(self, peer: str, nbytes: int, seconds: float) -> None:
         """Start again well below the rate that timed out: other peers may share the line."""
