@@ -38,6 +38,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any, TypeVar
+from urllib.error import URLError
 from urllib.request import urlopen
 
 from p2pfl.cli.access import saved_credentials
@@ -433,10 +434,19 @@ async def until_mean(nodes: Collection[NodeProcess], least: float) -> None:
 
 
 def _fetch_status(address: str, tls: ssl.SSLContext | None) -> Status:
+    """A node drops handshakes past a rate per address, and here all callers have the same one."""
     url = f"{'https' if tls else 'http'}://{address}/v1/status"
-    with urlopen(url, timeout=_ANSWER_S, context=tls) as reply:
-        found: Status = json.load(reply)
-    return found
+    until = time.monotonic() + _ANSWER_S
+    while True:
+        try:
+            with urlopen(url, timeout=_ANSWER_S, context=tls) as reply:
+                found: Status = json.load(reply)
+                return found
+        except URLError as error:
+            was_dropped = isinstance(error.reason, ConnectionResetError | ssl.SSLEOFError)
+            if not (tls and was_dropped) or time.monotonic() > until:
+                raise
+        time.sleep(_POLL_S)
 
 
 def _enter(pid: int) -> None:

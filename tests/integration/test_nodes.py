@@ -142,7 +142,6 @@ async def freeze(victim: NodeProcess, others: list[NodeProcess]) -> None:
     await until_all(others, lambda now: belief(now, victim.id) != "alive")
     await go_on(others)
     victim.send(signal.SIGCONT)
-    await victim.until(lambda _: True)  # the handshakes that have queued up may crowd this one out
     before = mixed(await victim.status())
     expected = {node.id for node in others}
     await victim.until(lambda now: alive(now) == expected and mixed(now) > before + 20)

@@ -29,7 +29,7 @@ def check_private(path: Path) -> None:
     """
     found = path.stat()
     mode = stat.S_IMODE(found.st_mode)
-    if sys.platform == "win32" or not (stat.S_ISREG(found.st_mode) and is_open_to_others(mode)):
+    if os.name == "nt" or not (stat.S_ISREG(found.st_mode) and is_open_to_others(mode)):
         return
     if path.resolve().is_relative_to(_CONTAINER_SECRETS):
         return
@@ -37,10 +37,13 @@ def check_private(path: Path) -> None:
     is_credential = credentials and path.resolve().parent == Path(credentials).resolve()
     # systemd lets its service in by an ACL, whose mask shows as the bits of the group; and root
     # hands a key to a service through its group
-    is_handed_over = is_credential or found.st_uid == 0 != os.geteuid()
+    is_handed_over = is_credential or (
+        sys.platform != "win32" and found.st_uid == 0 != os.geteuid()
+    )
     if is_handed_over and not mode & stat.S_IRWXO:
         return
-    if os.statvfs(path).f_flag & os.ST_RDONLY:  # as a secret of Kubernetes
+    # as a secret of Kubernetes
+    if sys.platform != "win32" and os.statvfs(path).f_flag & os.ST_RDONLY:
         log.warning("others can read key file %s; give it mode 0600 where it is mounted from", path)
         return
     from p2pfl.support import shell
