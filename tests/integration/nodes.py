@@ -237,8 +237,18 @@ class NodeProcess:
         if not (self.tls or self._own_tls) and (own := saved_credentials(self.state_dir)):
             self._own_tls = own.client_context()
         loop, tls = asyncio.get_running_loop(), self.tls or self._own_tls
-        self.last = await loop.run_in_executor(self._poller, _fetch_status, self.address, tls)
-        return self.last
+        until = time.monotonic() + _ANSWER_S
+        while True:
+            try:
+                asked = loop.run_in_executor(self._poller, _fetch_status, self.address, tls)
+                self.last = await asked
+                return self.last
+            except URLError as error:
+                # a node drops handshakes past a rate per address, and here all callers have one
+                was_dropped = isinstance(error.reason, ConnectionResetError | ssl.SSLEOFError)
+                if not (tls and was_dropped) or time.monotonic() > until:
+                    raise
+            await asyncio.sleep(_POLL_S)
 
     async def until(
         self, claim: Callable[[Status], object], patience_s: float = PATIENCE_S
@@ -434,19 +444,10 @@ async def until_mean(nodes: Collection[NodeProcess], least: float) -> None:
 
 
 def _fetch_status(address: str, tls: ssl.SSLContext | None) -> Status:
-    """A node drops handshakes past a rate per address, and here all callers have the same one."""
     url = f"{'https' if tls else 'http'}://{address}/v1/status"
-    until = time.monotonic() + _ANSWER_S
-    while True:
-        try:
-            with urlopen(url, timeout=_ANSWER_S, context=tls) as reply:
-                found: Status = json.load(reply)
-                return found
-        except URLError as error:
-            was_dropped = isinstance(error.reason, ConnectionResetError | ssl.SSLEOFError)
-            if not (tls and was_dropped) or time.monotonic() > until:
-                raise
-        time.sleep(_POLL_S)
+    with urlopen(url, timeout=_ANSWER_S, context=tls) as reply:
+        found: Status = json.load(reply)
+    return found
 
 
 def _enter(pid: int) -> None:

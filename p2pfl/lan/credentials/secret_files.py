@@ -29,7 +29,7 @@ def check_private(path: Path) -> None:
     """
     found = path.stat()
     mode = stat.S_IMODE(found.st_mode)
-    if os.name == "nt" or not (stat.S_ISREG(found.st_mode) and is_open_to_others(mode)):
+    if not (stat.S_ISREG(found.st_mode) and is_open_to_others(mode)):
         return
     if path.resolve().is_relative_to(_CONTAINER_SECRETS):
         return
