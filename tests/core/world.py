@@ -83,7 +83,7 @@ def gossip_state(
         np.array(x, np.float32),
         config or GossipConfig(**options),
         limits or LimitsConfig(),
-        UpdateRule(momentum=Momentum(QuasiGlobalMomentum(beta), None, lambda _: beta)),
+        UpdateRule(momentum=Momentum(QuasiGlobalMomentum(beta), lambda _: beta)),
         np.random.default_rng(seed),
         robust=robust,
         age=age,

@@ -225,7 +225,6 @@ class Momentum(Stage):
     """The stage that chooses beta. It acts for `UNMIXED_CYCLES` after each mix.
 
     Args:
-        delay: has no effect; released programs pass it.
         beta_among: returns beta for so many nodes that train.
         is_plain_sgd: nothing can resonate, so `MEMORY_STEPS` does not apply. If it did, sites
             that run briefly each day would find up to a tenth less of a class that one has.
@@ -237,7 +236,6 @@ class Momentum(Stage):
     def __init__(
         self,
         estimate: QuasiGlobalMomentum,
-        delay: object,
         beta_among: Callable[[int], float],
         *,
         is_plain_sgd: bool = False,

@@ -74,7 +74,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         # rate: m and c learn as if the learning rate had decayed no further than any peer's
         schedule=Schedule(learner.schedule, saved.rates, is_shared=is_shared, limit=limit),
         # beta and m: steps go on in the direction in which the swarm has moved
-        momentum=Momentum(estimate, None, beta_among, is_plain_sgd=learner.is_plain_sgd),
+        momentum=Momentum(estimate, beta_among, is_plain_sgd=learner.is_plain_sgd),
         ceiling=ceiling,
         # m and share: the momentum and spikes move the weights by at most a share of their norm
         trust=Trust(learner.layout) if chooses_beta else None,
