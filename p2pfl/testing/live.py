@@ -412,9 +412,10 @@ async def running_swarm(
             finally:
                 report = swarm.report()
                 swarm._resume(*swarm._paused)
-                for run in swarm._runs.values():
-                    if not run.cancelling():
-                        run.cancel()
+                # Each run ends with its node. A second cancellation of a run would cut its shutdown
+                # short, and `Task.cancelling` cannot tell a first one from a timeout within it.
+                for node in swarm._nodes.values():
+                    node._cancel_once()
     except BaseException as raised:  # also the cancellation by a test's own timeout
         error = ungrouped(raised)
         error.add_note(report)

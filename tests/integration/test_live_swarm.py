@@ -1,5 +1,6 @@
 """The fixture `live_swarm`, and what real nodes do under its faults."""
 
+import asyncio
 import math
 
 import pytest
@@ -9,6 +10,7 @@ from p2pfl.errors import ConfigError, TaskError
 from p2pfl.events import Exchanged, PeerLeft
 from p2pfl.storage.checkpoint_file import newest
 from tests.build.test_service import Failing, X, points
+from tests.integration.nodes import PATIENCE_S
 
 TASK = "digits-numpy"
 QUICK = {"membership": {"suspicion_max_mult": 1}}
@@ -55,6 +57,15 @@ async def test_a_missed_deadline_shows_what_each_node_saw(live_swarm):
     for text in ("exchanges: {'n2': ", "PeerJoined(peer=Peer(name='n2'", "n2: down", "killed"):
         assert text in report
     assert not list(nodes)
+
+
+async def test_a_swarm_ends_at_the_very_moment_at_which_a_wait_for_events_runs_out(live_swarm):
+    """For one turn of the event loop, a timeout makes its task look as if it were cancelled."""
+    async with asyncio.timeout(PATIENCE_S), live_swarm(TASK, nodes=1) as nodes:
+        while not nodes._runs["n1"].cancelling():  # noqa: ASYNC110 (no turn may be missed)
+            await asyncio.sleep(0)
+    assert not list(nodes)
+    assert newest(nodes.folder / "n1") is not None
 
 
 async def test_a_node_that_fails_ends_the_test_at_once(live_swarm):
