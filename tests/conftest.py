@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies
 
+from tests import timeouts
 from tests.tiers import further_combinations
 
 # several tests run at a time, and threads of numpy that wait for a core spin; before numpy starts
@@ -207,6 +208,7 @@ def plain_documents(monkeypatch):
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(_FrozenImports())
+    config.pluginmanager.register(timeouts)
     if (worker := getattr(config, "workerinput", None)) and config.args == ["tests"]:
         number = int(worker["workerid"].removeprefix("gw"))
         config.pluginmanager.register(_StaggeredCollection(number / worker["workercount"] % 1))
