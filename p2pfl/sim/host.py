@@ -23,6 +23,7 @@ from p2pfl.node import Node
 from p2pfl.ports import Executor, Learner, Update, Wrapper
 from p2pfl.sim.disk import Disk
 from p2pfl.sim.loop import HostContext, compute
+from p2pfl.sim.overhead import Overhead
 from p2pfl.sim.stepwise import Deferring, Timeline, take_steps
 
 if TYPE_CHECKING:
@@ -65,6 +66,7 @@ class Device:
 
     Attributes:
         is_off: the process was killed, so its remaining jobs take no virtual time.
+        overhead: that of its node, once there is one.
     """
 
     def __init__(
@@ -78,6 +80,7 @@ class Device:
     ) -> None:
         self._learner_executor = learner_executor
         self.is_off = False
+        self.overhead: Overhead | None = None
         self._learner = learner
         self._batchable = learner if isinstance(learner, Batchable) else None
         self._cues: Cues | None = getattr(learner, "cues", None)
@@ -85,37 +88,58 @@ class Device:
 
     async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
         """Wait for the job's modelled duration, then run it."""
-        if self._learner_executor and args and args[0] is self._learner:
-            return await self._learner_executor(function, *args)
+        overhead, is_cycle = self.overhead, bool(args) and args[0] is self._learner
+        if self._learner_executor and is_cycle:
+            result = await self._learner_executor(function, *args)
+            if overhead is not None:
+                overhead.on_cycle()
+            return result
         if self.is_off:
             return function(*args)
-        batchable, steps = self._batchable, 0
-        if args and args[0] is self._learner:
-            _, weights, steps, momentum = args
-            if self._cues is not None and self._cues.follow is not None:  # a node's cycle
-                return cast(T, await self._stepwise(function, weights, steps, momentum))
-            if batchable is not None:
-                batchable.begin(weights, steps, momentum)
-        elif function == self._learner.evaluate:
-            steps = EVALUATION_STEPS
-        await compute(self.seconds(steps))
-        return function(*args)
+        if not is_cycle:
+            is_evaluation = function == self._learner.evaluate
+            await compute(self.seconds(EVALUATION_STEPS if is_evaluation else 0))
+            return function(*args)
+        if overhead is None:
+            return cast(T, await self._cycle(function, 0.0, *args[1:]))
+        loop, queued_s = asyncio.get_running_loop(), overhead.queued_s
+        update, _ = await self._cycle(function, overhead.take_delay_s(loop.time()), *args[1:])
+        overhead.idle_since = loop.time()
+        overhead.on_cycle()
+        return cast(T, (update, overhead.queued_s - queued_s))
 
-    async def _stepwise(
-        self, job: Callable[..., Any], weights: Vector, steps: int, momentum: Vector | None
-    ) -> tuple[Update, float]:
+    async def _cycle(
+        self,
+        job: Callable[..., Any],
+        delay_s: float,
+        weights: Vector,
+        steps: int,
+        momentum: Vector | None,
+    ) -> Any:
         """Run the trainer's job, which returns an update and its wait for a processor."""
+        learner, cues = self._learner, self._cues
+        if cues is None or cues.follow is None:
+            if self._batchable is not None:
+                self._batchable.begin(weights, steps, momentum)
+            await compute(delay_s + self.seconds(steps))
+            return job(learner, weights, steps, momentum)
 
         def step(start: Vector, count: int) -> Update:
-            return cast(Update, job(self._learner, start, count, momentum)[0])
+            return cast(Update, job(learner, start, count, momentum)[0])
 
-        learner, step_s = self._learner, self.seconds(1)
+        step_s = self.seconds(1)
         if not getattr(learner, "can_defer", False):
-            return await take_steps(step, learner, weights, steps, step_s), 0.0
-        assert learner.cues is not None
-        timeline = Timeline(learner.cues, learner.layout.size, steps, step_s)
+            return await take_steps(step, learner, weights, steps, step_s, delay_s), 0.0
+        timeline = Timeline(cues, learner.layout.size, steps, step_s, delay_s)
         with cast(Deferring, learner).deferring(timeline, weights, momentum):
             return step(weights, await timeline.pass_all()), 0.0
+
+    async def pass_steps(self, steps: int) -> None:
+        """Wait for so many steps of a joined loop, and for the overhead since its last ones."""
+        assert self.overhead is not None
+        loop = asyncio.get_running_loop()
+        await compute(self.overhead.take_delay_s(loop.time()) + self.seconds(steps))
+        self.overhead.idle_since = loop.time()
 
     def seconds(self, steps: int) -> float:
         """Draw the duration of a job of so many local steps."""

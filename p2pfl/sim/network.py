@@ -86,6 +86,7 @@ class MemoryTransport:
         owner: the node id that this transport is authenticated as; empty allows any.
         is_byzantine: its packets may be malformed, so they are always encoded and decoded.
         reply_delay: returns the seconds by which to delay the reply to a packet.
+        on_exchange: gets each payload that it sends in an exchange, and whether that is a request.
     """
 
     network: Network
@@ -104,6 +105,7 @@ class MemoryTransport:
     owner: str = ""
     is_byzantine: bool = False
     reply_delay: Callable[[Packet], float] | None = None
+    on_exchange: Callable[[Encoded, bool], None] = lambda payload, is_request: None
 
     @property
     def authenticates(self) -> bool:
@@ -143,6 +145,8 @@ class MemoryTransport:
                 waiter.set_result(reply)
 
         call, clock = self.call(address, packet, done), self.network.loop.time
+        if type(packet.body) is Exchange:
+            self.on_exchange(packet.body.payload, True)
         if (progress := REQUEST_PROGRESS.get()) is not None:
             progress.read = lambda: call.moved_at and min(call.moved_at, clock())
         reply = await waiter
@@ -291,6 +295,8 @@ class Network:
                 return
             finish(response.mixing)
             reply = response.packet
+            if type(packet.body) is Exchange and (payload := payload_of(reply.body)) is not None:
+                target.on_exchange(payload, False)
         late_s = target.reply_delay(packet) if target.reply_delay is not None else 0.0
         if late_s > 0:
             self.loop.call_later(late_s, self._reply, call, reply, context=target.context.variables)

@@ -23,7 +23,7 @@ from p2pfl.sim.loop import stall_meter
 
 
 class Timeline:
-    """The steps of one cycle, which begins now.
+    """The steps of one cycle, which begin after `delay_s`.
 
     Args:
         cues: of its learner, which then does not look at them itself.
@@ -34,7 +34,7 @@ class Timeline:
         flows: the (d,) moves that `pass_all` has taken in, by the number of steps before them.
     """
 
-    def __init__(self, cues: Cues, size: int, steps: int, step_s: float) -> None:
+    def __init__(self, cues: Cues, size: int, steps: int, step_s: float, delay_s: float) -> None:
         assert cues.follow is not None
         self._follow: Follow = cues.follow
         cues.follow = None
@@ -44,7 +44,7 @@ class Timeline:
         self._size = size
         self._step_s = step_s
         self._loop = asyncio.get_running_loop()
-        self._began = self._loop.time()
+        self._began = self._loop.time() + delay_s
         self._stalled_s = stall_meter()
         self._ended = 0
         self._stop = steps
@@ -130,15 +130,16 @@ async def take_steps(
     weights: Vector,
     steps: int,
     step_s: float,
+    delay_s: float,
 ) -> Update:
-    """Take up to so many steps of `step_s` each.
+    """Take up to so many steps of `step_s` each, after `delay_s`.
 
     Args:
         step: calls the learner, with the weights and the number of steps.
         weights: (d,) those that the cycle began with, which `Cues.follow` moves.
     """
     assert learner.cues is not None
-    timeline = Timeline(learner.cues, learner.layout.trained_size, steps, step_s)
+    timeline = Timeline(learner.cues, learner.layout.trained_size, steps, step_s, delay_s)
     ended = await timeline.next_stop()
     total = step(weights, ended)
     while ended < timeline.last:

@@ -47,6 +47,7 @@ from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner, at_once, 
 from p2pfl.sim.isolation import isolated
 from p2pfl.sim.loop import HostContext, VirtualLoop
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
+from p2pfl.sim.overhead import Overhead
 from p2pfl.sim.program import Program, SimulatedNode
 
 log = logging.getLogger(__name__)
@@ -87,6 +88,7 @@ class World:
             `start` is always given one.
         step_s: (n,) median seconds of a local step.
         jitter: sigma of its lognormal spread from job to job.
+        overhead: multiplies the CPU time that gossip takes besides the steps; see `overhead.py`.
         conditions: of the network.
         recorder: takes every event.
         signs: every node signs its snapshots and checks those of others.
@@ -113,6 +115,7 @@ class World:
         learner: Callable[[int, int], Learner | Program] | None,
         step_s: Sequence[float] | NDArray[np.float64],
         jitter: float = 0.0,
+        overhead: float = 1.0,
         conditions: Conditions | None = None,
         recorder: Recorder,
         signs: bool = False,
@@ -143,6 +146,7 @@ class World:
             self._config = self._config.model_copy(update={"seal": False})
         self._learner = learner
         self._jitter = jitter
+        self._overhead = overhead
         self._recorder = recorder
         self._tasks: asyncio.TaskGroup | None = None
 
@@ -318,6 +322,8 @@ class World:
             mode=choose_mode,
             signer=self.signer(disk.node) if self._signs else None,
         )
+        device.overhead = Overhead(node, self._overhead)
+        transport.on_exchange = device.overhead.on_exchange
         host.starts += 1
         self.on_node(host, node)
         services = dict(program.services)

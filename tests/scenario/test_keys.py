@@ -25,7 +25,7 @@ CHANGES = {
     "": """
         nodes=3 seed=1 topology=random-3 topology=ring task.name=averaging task.size=7
         task.spread=1 task.learning_rate=0.3 duration.seconds=0.5 duration.settle_steps=200
-        compute.step_s=0.01 compute.distribution=lognormal compute.jitter=0.5
+        compute.step_s=0.01 compute.distribution=lognormal compute.jitter=0.5 compute.overhead=3
         network.latency_s=0.01 network.latency_sigma=1 network.loss_probability=0.3
         network.up_bytes_per_s=1e4 network.down_bytes_per_s=1e4 network.sees=1
         network.shared_bytes_per_s=1e4

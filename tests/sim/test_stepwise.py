@@ -56,7 +56,7 @@ def test_flows_and_calls_have_the_effect_that_they_have_on_a_device():
         for step in range(10):
             loop.call_at(step + 0.5, during_step)
         steps = partial(learner.step, momentum=momentum)
-        return await take_steps(steps, learner, weights, 10, 1.0), loop.time()
+        return await take_steps(steps, learner, weights, 10, 1.0, 0.0), loop.time()
 
     found, seconds = run(simulated())
     assert found.steps == expected.steps == seconds == 7

@@ -1,7 +1,8 @@
 """The `Runtime` in which a program calls `p2pfl.join` on a simulated host, in virtual time.
 
-Each step takes the host's `step_s`, and a hand-over is taken to cost one pass over the model. The
-node uses the host's address and disk, whatever the program says of peers and directories.
+Each step takes the host's `step_s`. Gossip is charged by `sim/overhead.py`; in a run by epochs, a
+hand-over is taken to cost one pass over the model. The node uses the host's address and disk,
+whatever the program says of peers and directories.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.errors import StateError
 from p2pfl.loop.background.runtime import Attend, Runtime
 from p2pfl.loop.background.timing import Timing
+from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.sim.host import Host, Process
 from p2pfl.sim.loop import compute
 from p2pfl.sim.program import Program
@@ -42,15 +44,24 @@ def runtime_of(
     readings = itertools.count()
 
     def cpu_clock() -> float:
-        size = host.node.layout.size if host.node else 0
+        node = host.node
+        if node is not None and type(node.mode) is GossipMode:
+            return 0.0
+        size = node.layout.size if node else 0
         return next(readings) * (_PASS_S + _PASS_S_PER_VALUE * size)
 
     def take_steps(steps: int) -> None:
-        seconds = host.process.device.seconds(steps) if host.process else steps * host.step_s
-        wait(partial(compute, seconds))
+        if host.process is None:
+            wait(partial(compute, steps * host.step_s))
+        else:
+            wait(partial(host.process.device.pass_steps, steps))
+
+    def queued_s() -> float:
+        overhead = host.process.device.overhead if host.process else None
+        return 0.0 if overhead is None else overhead.queued_s
 
     return Runtime(
-        timing=Timing(world.clock(host), cpu_clock, VirtualQueue, lambda: 0.0),
+        timing=Timing(world.clock(host), cpu_clock, VirtualQueue, queued_s),
         start=partial(SimulatedRunner, world, host, kill),
         at_exit=exits.callback,
         on_steps=take_steps,

@@ -52,11 +52,15 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
         yield f"expect.metrics.{name}: the {source}'s metrics are {known}"
     yield from idle_warnings(scenario.node, _idle_node_keys(trace))
     yield from _of_comparison(trace)
+    is_by_epochs = any(member.epochs for member in trace.members.values())
+    if is_by_epochs and trace.engine == "virtual" and scenario.compute.overhead != 1:
+        yield "compute.overhead does nothing in a run by epochs"
     if trace.engine != "virtual":
         if scenario.lean:
             yield "lean does nothing with real processes"
-        if "jitter" in dump(scenario).get("compute", ()):
-            yield "compute.jitter does nothing with real processes"
+        for key in ("jitter", "overhead"):
+            if key in dump(scenario).get("compute", ()):
+                yield f"compute.{key} does nothing with real processes"
         bursts_s = [e.cpu_share * e.every_s for e in scenario.faults.events if e.kind == "starve"]
         if 2 * min(bursts_s, default=np.inf) < scenario.compute.step_s:
             yield (

@@ -163,6 +163,7 @@ class Simulation:
             learner=create,
             step_s=step_s,
             jitter=scenario.compute.jitter,
+            overhead=scenario.compute.overhead,
             conditions=conditions(scenario),
             recorder=self.recorder,
             signs=scenario.adversary.definition.equivocates,

@@ -167,7 +167,7 @@ class Duration(Table):
 
 
 class Compute(Table):
-    """How long a local step takes."""
+    """How long a local step takes, and the work of gossip beside it."""
 
     step_s: Positive = Field(0.005, le=1e6, description="median time of a local step")
     distribution: Literal["fixed", "lognormal", "factors", "trace"] = Field(
@@ -184,6 +184,9 @@ class Compute(Table):
     )
     jitter: NonNegative = Field(
         0.1, le=10, description="sigma of the lognormal spread from job to job"
+    )
+    overhead: NonNegative = Field(
+        1.0, le=1e3, description="multiplies the CPU time of gossip besides the steps; 0 is none"
     )
 
     @model_validator(mode="after")
