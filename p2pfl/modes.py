@@ -148,7 +148,7 @@ def _planned_run(node: Node, inputs: ModeInputs, keeper: Keeper, script: Script)
 def _attach(node: Node, run: SealedRun) -> None:
     node.current_run, node.sealer = run, run.sealer
     node.has_sealer.set()
-    node.rpc.weights_riders.append(run.credit)
+    node.rpc.weights_riders += [run.credit, run.sealer.averaging]
     node.rpc.on_outcome, node.rpc.is_of_other_run = run.credit.on_exchange, run.keeps_apart
     node.documents.activate()
 

@@ -161,6 +161,8 @@ class Copies:
             if reply is not None and reply.payload is not None:
                 self._take(digest, start, reply.payload, peer)
             elif not failures < transfer.failures < _TRIES:
+                if reply is not None and transfer.at_holder < reply.held < self.layout.size:
+                    transfer.at_holder, self.advanced_at = reply.held, self.rpc.clock()
                 return
 
     async def _offer(self, digest: bytes, host: str) -> None:

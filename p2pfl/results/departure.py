@@ -42,7 +42,8 @@ class Departure:
         self._is_spent = is_spent
         self._started_at = now
         self._own_reason = ""
-        self._stops_at = math.inf
+        self._stopped_at = math.inf
+        self._last_seal_s = _LAST_SEAL_S
         self._ended_at = math.inf
         self._leaves_at = math.inf
 
@@ -86,8 +87,13 @@ class Departure:
             return False
         self.is_stopping = True
         self._own_reason = reason
-        self._stops_at = now + _LAST_SEAL_S
+        self._stopped_at = now
         return True
+
+    def on_averaging(self) -> None:
+        """Allow the last seal twice the time, since the models travel both ways for it."""
+        if self.is_stopping:
+            self._last_seal_s = 2 * _LAST_SEAL_S
 
     def lacking(self, seal: Seal) -> list[str]:
         """The names of those who are still to get a seal's model."""
@@ -143,11 +149,12 @@ class Departure:
             return ""
         if sealing.phase is Phase.TOO_MANY:
             return f"{self._own_reason}; no model is sealed, as there are over {SITES_MAX} sites"
+        is_late = now >= self._stopped_at + self._last_seal_s
         if sealing.members:  # as in robust mode, where one site's request ends nothing
-            return f"{self._own_reason}, but the run has not ended" if now >= self._stops_at else ""
+            return f"{self._own_reason}, but the run has not ended" if is_late else ""
         is_sealed = sealing.has_wanted_seal and not sealing.seals.better()
         is_spread = is_sealed and result is not None and not self.lacking(result)
-        return self._own_reason if is_spread or now >= self._stops_at else ""
+        return self._own_reason if is_spread or is_late else ""
 
     def _after_end(self, final: Seal, now: float) -> str:
         from p2pfl.results.rules import wording  # a swarm without an end never needs it

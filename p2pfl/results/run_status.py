@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from itertools import islice
 from typing import Any
 
 from p2pfl.core.membership.peer_table import PeerTable
@@ -125,6 +126,9 @@ def _holding_up(sealer: Sealer) -> list[str]:
     if not (sealing.situation.can_store and (late := sealing.overdue())):
         return []
     opened = sealing.open_proposal()
+    if sealer.averaging.is_busy:
+        copies = (_copying(sealer, model) for model in sealer.averaging.sources())
+        return ["averaging the sites' models", *islice(filter(None, copies), 1)]
     models = [seal.candidate.model for seal in sealing.seals.better()]
     models += [opened[1].base] if opened else []
     copying = next(filter(None, (_copying(sealer, model) for model in reversed(models))), "")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.shares import Rule
+from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.generations import generation_of
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
@@ -33,6 +33,7 @@ from p2pfl.node.training.stop import Finished
 from p2pfl.node.work import Serial, frozen_copy
 from p2pfl.ports import Clock, Evaluation, Learner, Signer, Traffic
 from p2pfl.results.answers import Answers
+from p2pfl.results.averaging import Average, Averaging
 from p2pfl.results.copies import Copies
 from p2pfl.results.departure import Departure
 from p2pfl.results.rules.ends import ENDS, Ends
@@ -72,9 +73,11 @@ class Sealer:
         credit: knows who has trained the node's weights.
         differs: returns whether a member's model has other settings, and so cannot mix.
         callers: returns the ids of the nodes that have called with another model.
+        is_sparse: see `Averaging`.
         resumed_run: see `Provenance.joint_run`, of the checkpoint that the node starts from.
         has_crashed: the node did not shut down cleanly the last time.
         sealing: the decisions.
+        averaging: makes the model of a seal where the sites' estimates of the mean differ.
         hosting: None unless the node is a member without data.
         is_alone_since_start: no other site has been here since the node was started.
         departure: decides when the node may leave.
@@ -103,10 +106,12 @@ class Sealer:
     credit: Credit
     differs: Callable[[str], bool]
     callers: Callable[[], Collection[str]]
-    weighting: Callable[[], Rule]
+    masses: MassTable
+    is_sparse: Callable[[], bool]
     resumed_run: int
     has_crashed: bool
     sealing: Sealing = field(init=False)
+    averaging: Averaging = field(init=False)
     hosting: Hosting | None = None
     is_alone_since_start: bool = True
     planned: Planned | None = None
@@ -160,6 +165,16 @@ class Sealer:
         result_at = self.results.sealed.provenance.date if self.results.sealed else math.inf
         self.sealing = Sealing(ledger, self.peers, terms, self._situation(), result_at)
         self._proposer = Proposer(self.sealing)
+        self.averaging = Averaging(
+            sealing=self.sealing,
+            state=self.state,
+            peers=self.peers,
+            masses=self.masses,
+            copies=self.copies,
+            credit=self.credit,
+            is_sparse=self.is_sparse,
+            to_seal=self._own_choice,
+        )
         self.departure = Departure(
             self.sealing, self.peers, config, self.clock(), is_spent=self._is_spent
         )
@@ -260,12 +275,12 @@ class Sealer:
         final = self.final
         return final is None or peer in final.candidate.named or not self.peers.has_data(peer)
 
-    def trained_by(self) -> dict[str, str]:
-        """Return the names, by id, of those who have trained the present weights."""
+    def trained_by(self, keys: frozenset[str] | None = None) -> dict[str, str]:
+        """Return the names, by id, of these trainers, or of those of the present weights."""
         ledger = self.sealing.ledger
         known = dict(ledger.own.result.trainers) if ledger.own.result else {}
         known |= {node: one.name for node, one in ledger.statements.items()}
-        named = self.credit.named(self.credit.keys(), known)
+        named = self.credit.named(self.credit.keys() if keys is None else keys, known)
         if (planned := self.planned) is None:
             return named
         guests = {node: name for node, name in named.items() if node not in planned.sites}
@@ -289,7 +304,7 @@ class Sealer:
             if reason := self.departure.reason(self.clock()):
                 raise Finished(reason)
             is_busy = sealing.phase is Phase.ENDING or self._is_leaving() or sealing.open_proposal()
-            await asyncio.sleep(_TICK_S if is_busy else _IDLE_TICK_S)
+            await asyncio.sleep(_TICK_S if is_busy or self.averaging.is_busy else _IDLE_TICK_S)
 
     def resume(self) -> None:
         """Take up what this node had published before a restart."""
@@ -304,6 +319,7 @@ class Sealer:
         self._observe()
         if self.sealing.situation.is_crowded:
             self._withdraw()
+        await self.averaging.follow()
         self._move_models()
         await self._adopt()
         self.departure.disk_fault = self.results.disk_fault
@@ -321,9 +337,15 @@ class Sealer:
         sealing, documents = self.sealing, self.documents
         if self.learner.has_data and not (sealing.ledger.own.has_data or self.learner.awaits_data):
             sealing.state(has_data=True)
+        situation = self._situation()
+        copied_at = max(situation.copied_at, self.averaging.advanced_at)
         sealing.observe(
-            self._statements.read(documents), self._ends.read(documents), self._situation()
+            self._statements.read(documents),
+            self._ends.read(documents),
+            replace(situation, copied_at=copied_at),
         )
+        if sealing.ledger.own.collection or sealing.ledger.own.estimate:
+            self.departure.on_averaging()
         self._follow_run()
         if self.record.retirements or self.record.denials:
             self._seal_without_retired()
@@ -393,7 +415,7 @@ class Sealer:
     def _move_models(self) -> None:
         """Get the weights of the open proposal and of a better seal, and pass on what is here."""
         sealing, ledger, copies = self.sealing, self.sealing.ledger, self.copies
-        sources: dict[bytes, list[str]] = {}
+        sources = self.averaging.sources()
         for seal in [*filter(None, [ledger.result]), *sealing.seals.better()]:
             holders = [one for one in ledger.holders(seal) if one != self.me]
             if holders and seal.candidate.layout == ledger.own.layout:
@@ -451,9 +473,12 @@ class Sealer:
     # --- proposing and answering -----------------------------------------------------------------
 
     async def _propose(self) -> None:
-        step = self._proposer.to_propose()
+        step = None if self.averaging.is_collecting else self._proposer.to_propose()
         own = self.sealing.ledger.own
-        if step is Step.FRESH:
+        if self.averaging.is_collecting or (step is Step.FRESH and await self.averaging.begin()):
+            if (average := await self.averaging.advance()) is not None:
+                self.sealing.state(proposal=self._of_average(average))
+        elif step is Step.FRESH:
             self.sealing.state(proposal=await self._fresh())
         elif step is Step.NEXT_DRAFT and own.proposal is not None:
             self.sealing.state(proposal=self._next_draft(own.proposal))
@@ -465,25 +490,37 @@ class Sealer:
             self.sealing.state(proposal=Proposal(candidate, candidate.model))
 
     async def _fresh(self) -> Proposal:
-        sealing, state = self.sealing, self.state
         if self.planned is not None:
             model = self.planned.model
             return Proposal(
-                self._proposer.fresh_candidate(model, self.trained_by(), state.age), model
+                self._proposer.fresh_candidate(model, self.trained_by(), self.state.age), model
             )
-        chosen = self.to_seal(self.credit.of_mean >= self.credit.keys())
+        chosen = self._own_choice()
         trained_by = self.trained_by()  # a flow during the copy is only in a part of it
         if chosen.name == SHARED:
             of_then = chosen.provenance.contributors
             trained_by = {node: name for node, name in trained_by.items() if node in of_then}
         frozen = await frozen_copy(chosen.weights, self.copies.scratch)
-        model = self.copies.add(frozen)
+        return self._of_weights(frozen, trained_by, chosen.age, copies=2)
+
+    def _own_choice(self) -> Result:
+        return self.to_seal(self.credit.of_mean >= self.credit.keys())
+
+    def _of_average(self, average: Average) -> Proposal:
+        trained_by = self.trained_by(average.trainers)
+        return self._of_weights(average.weights, trained_by, average.age, copies=4)
+
+    def _of_weights(
+        self, frozen: Vector, trained_by: Mapping[str, str], age: int, *, copies: int
+    ) -> Proposal:
+        """Propose weights whose seal costs a node about so many copies of a model."""
+        sealing, model = self.sealing, self.copies.add(frozen)
         overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
+        cost = copies * frozen.nbytes + overhead
         if sealing.members:  # or a tiny model would wait for minutes for each seal that it needs
-            overhead = min(overhead, 2 * frozen.nbytes)
-        cost = 2 * frozen.nbytes + overhead
-        sealing.pace.on_proposal(state.own_steps, self._situation().traffic_bytes, cost)
-        candidate = self._proposer.fresh_candidate(model, trained_by, chosen.age)
+            cost = min(cost, 4 * frozen.nbytes)
+        sealing.pace.on_proposal(self.state.own_steps, self._situation().traffic_bytes, cost)
+        candidate = self._proposer.fresh_candidate(model, trained_by, age)
         return Proposal(candidate, model, drafts=self._answers.drafts_among(candidate.sites))
 
     def _next_draft(self, draft: Proposal) -> Proposal:
@@ -506,7 +543,7 @@ class Sealer:
         facts = self._proposer.facts_for(candidate)
         if retired := self.record.retired().keys() & {one.node for one in candidate.unsigned}:
             facts += (candidate.marks(RETIRED, retired),)
-        self._answers.weighting = self.weighting()  # here, since `answer` runs in another thread
+        self._answers.weighting = self.masses.rule  # here, since `answer` runs in another thread
         if candidate.layout != own.layout and own.result is not None:
             self.sealing.on_answer(
                 candidate, self._answers.answer_again(candidate, own.result, facts)

@@ -25,6 +25,7 @@ class Transfer:
         is_incoming: this node receives the model.
         held: the values that the receiver is known to have.
         furthest: the most that it has ever had.
+        at_holder: the most that the other end has had while it got the model, as a relay does.
         count: the values of the next part.
         idle_s: how long its bytes may stand still, beyond the usual time of a small request.
         failures: of the latest requests in a row.
@@ -34,6 +35,7 @@ class Transfer:
     is_incoming: bool
     held: int = 0
     furthest: int = 0
+    at_holder: int = 0
     count: int = _FIRST_VALUES
     idle_s: float = _IDLE_S
     failures: int = 0

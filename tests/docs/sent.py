@@ -96,6 +96,7 @@ CLAIMS = [
         "when and how fast",
         """
         Ack: own_steps
+        Estimate: trainers
         Exchange: cycle_steps own_steps
         ModelReply: own_steps
         Packet: bandwidth own_steps quiet_s
@@ -175,8 +176,10 @@ PROTOCOL = names("""
     Candidate: age at ending era layout members model number run sites swarm unsigned
     CatchUp: age seq
     CaughtUp: seq
+    Collection: age progress routes
     Copied: held
     CopyModel: count model start
+    Estimate: age asked_at_age model proposer
     Exchange: age digest lag_cycles proof residence_s seq weight
     Findings: version
     Flow: age mass_ratio seq staleness weight
@@ -203,6 +206,7 @@ PROTOCOL = names("""
     Refused: detail reason
     RoundSync: at count notes versions wants
     RoundSynced: at notes versions wants
+    Route: site via
     Rumour: incarnation node refutation status
     Seal: candidate receipts
     Seat: node
@@ -211,7 +215,7 @@ PROTOCOL = names("""
     SignedNote: data proof
     Site: node
     Statement: answer ending generation has_data is_urgent layout members met proposal result run
-        wants
+        wants collection estimate leans
     Summary: is_withheld version
     SwapMoments: start
     Sync: digest inventory pieces compressed

@@ -1,6 +1,7 @@
 """When a swarm seals a model, and when its run ends: one node's decisions, without I/O.
 
-    propose   the site with the lowest id freezes a model, once all of the run train together
+    propose   the site with the lowest id freezes a model, once all of the run train together;
+              where the sites' estimates of the mean differ, it is their average (`averaging.py`)
     tally     (tables) sites compare its predictions with their labels, and it is calibrated
     sign      each site scores it, and adds a receipt to its statement
     seal      whoever sees all receipts has a seal; the highest is the result (`Seal.rank`)

@@ -28,8 +28,8 @@ from p2pfl.core.results.seal import (
     Site,
     unpacker,
 )
-from p2pfl.core.wire.fields import ADDED, flag, many, optional, packed, parsed
-from p2pfl.core.wire.messages import Age, Count
+from p2pfl.core.wire.fields import ADDED, flag, many, optional, packed, parsed, raw
+from p2pfl.core.wire.messages import Age, Count, NodeId
 from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
 
@@ -76,6 +76,45 @@ class Answer:
 
 
 @frozen
+class Route:
+    """A site whose estimate is wanted, and the relay that passes it on, or else the site again."""
+
+    site: NodeId
+    via: NodeId
+
+
+@frozen
+class Collection:
+    """A proposer's request for the sites' estimates of the mean (`results/averaging.py`).
+
+    Attributes:
+        age: of the proposer's model when it began, which tells the request from earlier ones.
+        routes: of the estimates that it wants now.
+        progress: rises while they arrive, so that the sites which only wait do not give up.
+    """
+
+    age: Age
+    routes: Annotated[tuple[Route, ...], many(parsed(Route), SITES_MAX)]
+    progress: Count
+
+
+@frozen
+class Estimate:
+    """A site's answer to the `Collection` of this proposer and age.
+
+    Attributes:
+        model: the digest of its frozen estimate; None if it has none to give.
+        age, trainers: of that model; the keys are packed as in `models/trainers.py`.
+    """
+
+    proposer: NodeId
+    asked_at_age: Age
+    model: Annotated[bytes | None, optional(raw(32))]
+    age: Age
+    trainers: Annotated[bytes, packed(FIGURES_BYTES_MAX)]
+
+
+@frozen
 class Statement:
     """What a member is, wants and has.
 
@@ -91,6 +130,8 @@ class Statement:
         result: the highest seal whose model it has stored.
         met: the sites that were here when the run first had `members` of them; without rows.
         has_given_up: it asks for the end because a wait for other members has reached its limit.
+        leans: its estimate of the mean leans towards some sites' data, so seals are to average it.
+            None up to release 0.17, which neither gives nor relays one.
     """
 
     name: Name
@@ -110,6 +151,9 @@ class Statement:
     result: Annotated[Seal | None, optional(_shared_seal)] = None
     met: Annotated[tuple[Site, ...], many(parsed(Site), SITES_MAX), ADDED] = ()
     has_given_up: Annotated[bool, flag, ADDED] = False
+    leans: Annotated[bool | None, optional(flag), ADDED] = None
+    collection: Annotated[Collection | None, optional(parsed(Collection)), ADDED] = None
+    estimate: Annotated[Estimate | None, optional(parsed(Estimate)), ADDED] = None
 
     @property
     def is_asking(self) -> bool:
