@@ -1,10 +1,13 @@
-"""Does the simulator give what real processes give? Four scenarios on both engines.
+"""Does the simulator give what real processes give? Four scenarios on both engines, and the costs.
 
-    python benchmarks/engines.py [pair] [speeds] [thin] [shared]
+    python benchmarks/engines.py [pair] [speeds] [thin] [shared] [costs]
 
 The torch task `digits` runs for some epochs, so that all runs do the same work. Steps and cycles
 are slow, so that the machine's own speed hardly matters. A cell has the mean of the seeds, with the
 lowest and the highest.
+
+`costs` has the CPU time of a gossip cycle besides its steps: what the node's pace times, and all.
+The simulator's figures are in brackets.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import numpy as np
+from _shared.costs import FIGURES, Case, real, simulated
 from _shared.report import progress, run_parts
 
 from p2pfl.scenario import Scenario
@@ -44,6 +48,11 @@ def train(rank, world_size):
             optimizer.step()
             swarm.step()
 """
+COSTS = (
+    *(Case(is_loop, size, "float32") for is_loop in (False, True) for size in (5_000, 1_000_000)),
+    *(Case(False, size, "near") for size in (5_000, 200_000, 1_000_000)),
+    *(Case(False, 1_000_000, codec) for codec in ("float16", "int8")),
+)
 RUNNERS = {"processes": "processes", "simulator": "virtual"}
 
 
@@ -105,5 +114,15 @@ def shared() -> list[dict[str, str]]:
     return rows
 
 
+def costs() -> list[dict[str, Any]]:
+    rows = []
+    for case in COSTS:
+        progress(str(case))
+        row = {"": "loop" if case.is_loop else "task", "weights": case.weights, "codec": case.codec}
+        both = zip(FIGURES, real(case), simulated(case), strict=True)
+        rows.append(row | {name: f"{one:.3g} ({other:.3g})" for name, one, other in both})
+    return rows
+
+
 if __name__ == "__main__":
-    run_parts(__doc__, [pair, speeds, thin, shared], ("numpy", "torch"))
+    run_parts(__doc__, [pair, speeds, thin, shared, costs], ("numpy", "torch"))

@@ -29,13 +29,14 @@ _HAND_OVER = Cost(0.75e-3, weight_s=1.8e-9)
 """Only a loop times this; to a task it seems a part of its steps."""
 _REST_OF_CYCLE = Cost(5.2e-3, weight_s=4.2e-9)
 """Not timed: the roll call, copies of the model, the journal, and changes of thread."""
+LEAST_CYCLE_S = _UPDATE.fixed_s + _HAND_OVER.fixed_s + _REST_OF_CYCLE.fixed_s
 
 _REQUEST_S, _ANSWER_S = 4.3e-3, 0.7e-3
 _REST_OF_ANSWER_S = 1.7e-3
 """Not timed: all before the mixing begins, such as HTTP and the check of a signature."""
 _CODECS = {
     "float32": Cost(value_s=14.5e-9),
-    "float16": Cost(value_s=75e-9),
+    "float16": Cost(value_s=65e-9),
     "int8": Cost(value_s=13e-9),
     NEAR: Cost(1e-3, value_s=36e-9),
     TERNARY: Cost(1e-3, value_s=36e-9),
@@ -54,11 +55,11 @@ class Overhead:
 
     Attributes:
         idle_since: when the learner's latest steps ended, in virtual time.
-        queued_s: for how long the learner has waited for work that the pace has timed.
+        lost_s, queued_s: for how long the learner has waited for all work, and for the timed part.
     """
 
     def __init__(self, node: Node, factor: float) -> None:
-        self.idle_since = self.queued_s = 0.0
+        self.idle_since = self.lost_s = self.queued_s = 0.0
         self._node = node
         self._factor = factor
         self._weights = weights = node.layout.size
@@ -101,6 +102,7 @@ class Overhead:
         delay_s = max(self._owed_s - (now - self.idle_since), 0.0)
         if type(self._node.mode) is not GossipMode:  # a script gossips until it states its epochs
             delay_s = 0.0
+        self.lost_s += delay_s
         self.queued_s += min(self._timed_s, delay_s)
         self._owed_s = self._timed_s = 0.0
         return delay_s

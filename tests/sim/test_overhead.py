@@ -69,6 +69,12 @@ def test_steps_may_take_no_time():
     assert 50 < len(cycles) < 500
 
 
+def test_a_scenario_of_tiny_steps_waits_for_its_cycles():
+    tables = {"compute": {"step_s": 1e-5}, "duration": {"cycles": 20}}
+    nodes = Swarm("quadratic", 2, node={"preset": "ad-psgd"}, **tables)
+    assert nodes.trace.cycles[-1].mean() >= 20
+
+
 def test_a_loop_loses_the_time_too():
     loops, steps = Loops(), 100
 
@@ -99,4 +105,4 @@ def test_a_run_by_epochs_is_not_charged(tmp_path):
     free.run()
     dear.run()
     assert free.trace.event_hash == dear.trace.event_hash
-    assert "compute.overhead does nothing in a run by epochs" in dear.trace.notes
+    assert "compute.overhead does nothing in a run by epochs or in lockstep" in dear.trace.notes

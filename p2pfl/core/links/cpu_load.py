@@ -1,7 +1,7 @@
 """How much of an exchange's time the processors at its ends explain, as opposed to the link.
 
 A node measures how late its timers fire and how long it takes to encode, and tells both in its
-replies. In the simulator, where computing takes no time, both are 0 and nothing is sent.
+replies. In the simulator, where computing delays only the steps, both are 0 and nothing is sent.
 """
 
 from __future__ import annotations

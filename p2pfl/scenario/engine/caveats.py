@@ -52,9 +52,10 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
         yield f"expect.metrics.{name}: the {source}'s metrics are {known}"
     yield from idle_warnings(scenario.node, _idle_node_keys(trace))
     yield from _of_comparison(trace)
-    is_by_epochs = any(member.epochs for member in trace.members.values())
-    if is_by_epochs and trace.engine == "virtual" and scenario.compute.overhead != 1:
-        yield "compute.overhead does nothing in a run by epochs"
+    # a program that gossips seals nothing
+    is_free = any(one.epochs or (scenario.program and one.sealed) for one in trace.members.values())
+    if is_free and trace.engine == "virtual" and scenario.compute.overhead != 1:
+        yield "compute.overhead does nothing in a run by epochs or in lockstep"
     if trace.engine != "virtual":
         if scenario.lean:
             yield "lean does nothing with real processes"
