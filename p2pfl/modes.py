@@ -102,7 +102,7 @@ def _host(node: Node, spawn: Spawn) -> Host:
 def _lockstep(node: Node, inputs: ModeInputs, keeper: Keeper) -> Mode:
     from p2pfl.lockstep.mode import LockstepMode
 
-    mode = LockstepMode(node, keeper=keeper, swaps=inputs.swaps, spawn=inputs.spawn)
+    mode = LockstepMode(node, keeper=keeper, spawn=inputs.spawn)
     node.lockstep = mode.member
     return mode
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.update.moments import SharedMoments
+from p2pfl.core.update import moments
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.ports import Evaluation, Learner, State, Update
@@ -28,7 +29,10 @@ class AdamW(Learner):
 
     def __init__(self, model: MLP, train: Any, test: Any, swarm_seed: int, seed: int) -> None:
         self.layout = model.layout
-        self.moments = self._shared = SharedMoments(self, self.layout.size)
+        shapes: Any = [one.shape for one in self.layout.entries]
+        if not hasattr(moments, "Tile"):  # `--against` a commit that shares slices
+            shapes = self.layout.size
+        self.moments = self._shared = moments.SharedMoments(self, shapes)
         self._model = model
         self._train = train
         self._test = test
@@ -81,12 +85,28 @@ class AdamW(Learner):
         self._second = state["second"].copy()
         self._steps = int(state["steps"][0])
 
-    def read(self, at: slice) -> Vector:
+    def means(self, tiles: Sequence[moments.Tile]) -> Vector:
         """See `SecondMoments`."""
+        means = [second.mean(axis) for second in self._views(tiles) for axis in (1, 0)]
+        return np.concatenate(means) / self._bias_correction
+
+    def mix(self, tiles: Sequence[moments.Tile], factors: Vector, shares: Sequence[float]) -> None:
+        """See `SecondMoments`."""
+        parts = moments.split(factors, tiles)
+        for second, part, share in zip(self._views(tiles), parts, shares, strict=True):
+            theirs = self._bias_correction * np.outer(part[: len(second)], part[len(second) :])
+            second += share * (theirs - second)
+
+    def _views(self, tiles: Sequence[moments.Tile]) -> list[Vector]:
+        arrays = [one.reshape(len(one), -1) for one in self.layout.views(self._second).values()]
+        return [arrays[tile.array][tile.rows, tile.columns] for tile in tiles]
+
+    def read(self, at: slice) -> Vector:
+        """Return these moments, for a commit that shares slices."""
         return self._second[at] / (self._bias_correction or np.nan)
 
     def average(self, at: slice, theirs: Vector) -> None:
-        """As `AdamMoments.average` does for torch."""
+        """Move them halfway to a peer's, for such a commit."""
         own = self._second[at]
         mean = (own + self._bias_correction * theirs) / 2
         own[:] = np.maximum(mean, np.minimum(own, self._bias_correction * self._first[at] ** 2))

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import BYTES, Bytes, Encoded
+from p2pfl.core.codecs import Bytes
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.exchange.shares import Rule
@@ -60,7 +60,6 @@ class Member:
     """A loop calls `begin`, `offer` for each round and `finish`, and after each of them `wait`.
 
     Attributes:
-        swap_moments: is told of an update that a peer gets.
         rounds: the decisions; None before `begin`.
         seal: that of the final model, once it is stored.
         has_given_up: the other members have not come in time.
@@ -72,7 +71,6 @@ class Member:
     learner: Learner
     peers: PeerTable
     links: RoundLinks
-    swap_moments: Callable[[str, Encoded], None]
     trust: Trust
     progress: Progress
     results: ResultStore
@@ -132,8 +130,6 @@ class Member:
         self.state.count_steps(steps, now - self.progress.last_cycle_at)
         self.progress.record_cycle(steps, loss, seconds, now)
         self._let_wait()
-        if data is not None:
-            self._share_moments(data)
 
     async def finish(self) -> None:
         """The loop takes no more steps."""
@@ -414,15 +410,6 @@ class Member:
             self.links.blobs.hold(data, position.model)  # a note may have changed meanwhile
         rounds.on_taken(note)
         self.state.adopt_age(position.age)
-
-    def _share_moments(self, sent: Bytes) -> None:
-        """With each member in turn; see `core/update/moments.py`."""
-        rounds = self._rounds
-        peers = [note.node for note in rounds.holders() if note and self.links.can_call(note.node)]
-        own = rounds.own
-        if peers and own.plan and own.position.round + 1 < own.plan.rounds:
-            peer = peers[own.position.round % len(peers)]
-            self.swap_moments(peer, Encoded(BYTES, sent.size, sent))
 
     # --- the seal --------------------------------------------------------------------------------
 

@@ -18,7 +18,6 @@ from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
-    from p2pfl.node.exchange.moments import MomentSwaps
     from p2pfl.node.hooks import Absence
 
 
@@ -38,9 +37,7 @@ class LockstepMode:
     spending: Spending | None = None
     absences: Absence | None = None
 
-    def __init__(
-        self, node: Components, *, keeper: Keeper, swaps: MomentSwaps | None, spawn: Spawn
-    ) -> None:
+    def __init__(self, node: Components, *, keeper: Keeper, spawn: Spawn) -> None:
         self._keeper = keeper
         self.trainer = node.progress
         relay = Relay(node, spawn)
@@ -51,7 +48,6 @@ class LockstepMode:
             learner=node.learner,
             peers=node.peers,
             links=relay.links,
-            swap_moments=swaps.after_exchange if swaps else lambda peer, sent: None,
             trust=node.trust,
             progress=node.progress,
             results=keeper.results,

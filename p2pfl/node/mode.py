@@ -22,7 +22,6 @@ from p2pfl.node.work import Lock, Post, Serial, Spawn
 from p2pfl.ports import Checkpoint, Clock, Executor, ModelStore
 
 if TYPE_CHECKING:
-    from p2pfl.node.exchange.moments import MomentSwaps
     from p2pfl.node.hooks import Absence
     from p2pfl.node.training.privacy import Spending
     from p2pfl.node.training.progress import Progress
@@ -48,7 +47,6 @@ class ModeInputs:
         executor: reads and writes `models`.
         serial: runs the learner between its steps.
         queued_s: returns how long the calling thread has waited for a processor so far.
-        swaps: shares the optimizer's moments, if the node does that.
         script: is given when a running node turns from gossip to a run by epochs.
     """
 
@@ -59,7 +57,6 @@ class ModeInputs:
     rng: np.random.Generator
     spawn: Spawn
     queued_s: Clock
-    swaps: MomentSwaps | None
     script: Script | None = None
 
     def without_arrays(self) -> ModeInputs:

@@ -26,14 +26,13 @@ from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.rule import choose_rule
-from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import AGE_MAX, SwapMoments
+from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.node.config_checks import check_config, check_throttle, drop_unusable_plan, with_draws
 from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
-from p2pfl.node.exchange.moments import MomentSwaps
+from p2pfl.node.exchange.moments import MomentsRider
 from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
@@ -262,7 +261,6 @@ class Node:
             rng=rng,
             spawn=self._spawn,
             queued_s=queued_s,
-            swaps=self._swaps,
         )
         self._make_mode: Callable[[Node, ModeInputs], Mode] = mode or GossipMode
         self._mode_inputs = inputs.without_arrays()
@@ -446,18 +444,10 @@ class Node:
             spawn=self._spawn,
         )
 
-    def _moment_swaps(self) -> MomentSwaps | None:
-        """Return None if the learner has no moments, or if they are not shared."""
-        moments = self.state.rule.shared_moments
-        if moments is None:
-            self.rpc.announced &= ~Capability.MOMENTS.value
-            return None
-        return MomentSwaps(
-            moments=moments, peers=self.peers, rpc=self.rpc, rng=self._rng, spawn=self._spawn
-        )
-
     def _build_exchanges(self) -> None:
-        self._swaps = self._moment_swaps()
+        if (moments := self.state.rule.shared_moments) is not None:
+            self.rpc.riders.append(rider := MomentsRider(moments, self.rpc, self._rng))
+            self.rpc.announced |= rider.capabilities
         partners = Partners(
             rule=parse_rule(self.config.topology), masses=self.masses, rpc=self.rpc, rng=self._rng
         )
@@ -472,7 +462,6 @@ class Node:
             throttle=self.throttle,
             peers=self.peers,
             rpc=self.rpc,
-            swaps=self._swaps,
             clock=self.clock,
             rng=self._rng,
             spawn=self._spawn,
@@ -564,7 +553,7 @@ class Node:
             calls=self.calls,
             peers=self.peers,
             rpc=self.rpc,
-            handlers={**({SwapMoments: self._swaps} if self._swaps else {}), **self.mode.handlers},
+            handlers=dict(self.mode.handlers),
             takes_exchanges=self.mode.takes_exchanges,
             recorder=self.recorder,
             clock=self.clock,

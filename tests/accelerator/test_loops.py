@@ -82,8 +82,7 @@ def test_a_lockstep_with_a_cpu_gives_one_model_and_shares_moments():
         )
 
     assert_one_model(mixed := outcomes(NAME))
-    # A CPU sends its moments as they are, and an accelerator as of the end of the round. Without
-    # any, the steps of the two would cancel in the first weight, which reaches 1.06.
+    # Without shared moments, the steps of the two would cancel in the first weight, at 1.06.
     np.testing.assert_allclose(mixed[0].weights, outcomes("cpu")[0].weights, atol=0.02)
 
 

@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
+from p2pfl.core.update.moments import PAGE_MAX
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.ports import Teacher
@@ -117,20 +118,23 @@ def test_a_step_copies_only_its_batch_and_an_update_each_value_once_each_way(dev
     assert len(waits) == 1
 
 
-def test_shared_moments_are_those_of_a_cpu_and_cost_a_byte_each_way(device):
+def test_shared_moments_are_those_of_a_cpu_and_only_their_means_cross_the_bus(device):
     made, plain = accelerated(optimizer="adamw"), learner(optimizer="adamw")
-    start = made.initial()
-    whole = slice(0, start.size)
+    start, pages = made.initial(), []
     for one in (plain, made):
         one.step(start, 1, None)
         with device.counting() as alone:
             one.step(start, 1, None)
-        one.moments.codes(whole)
-        one.moments.receive(0, np.arange(start.size, dtype=np.uint8) + 140)
+        page = one.moments.page_for("peer", 1 << 20, PAGE_MAX, np.random.default_rng(0))
+        one.moments.receive_page(page)
         with device.counting() as sharing:
             one.step(start, 1, None)
-    assert sharing.bytes_up - alone.bytes_up == sharing.bytes_down - alone.bytes_down == start.size
-    np.testing.assert_array_equal(made.moments.codes(whole), plain.moments.codes(whole))
+        one.moments.wants_means = True
+        one.step(start, 1, None)
+        pages.append((page, one.moments.take_means()))
+    means_bytes = 4 * len(page[4:])
+    assert sharing.bytes_up - alone.bytes_up == sharing.bytes_down - alone.bytes_down == means_bytes
+    assert pages[0] == pages[1]
 
 
 def test_one_thread_uses_the_device_whoever_calls(device):
@@ -139,7 +143,7 @@ def test_one_thread_uses_the_device_whoever_calls(device):
         start = made.initial()
         made.step(start, 1, None), made.step(start, 1, None), made.evaluate(start), made.frozen()
         made.restore(made.state())
-        assert made.moments.codes(slice(0, start.size)).all()
+        assert all(made.moments.page_for("peer", 0, PAGE_MAX, np.random.default_rng(0))[-2:])
     assert usage.threads == {"p2pfl-device_0"}
 
 

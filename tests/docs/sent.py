@@ -62,7 +62,7 @@ CLAIMS = [
         status: distance sketch
         """,
     ),
-    claim("second moments", "second moments", "Moments: payload SwapMoments: payload"),
+    claim("second moments", "second moments", "extension: moments"),
     claim(
         "name, address",
         "name, address",
@@ -186,7 +186,6 @@ PROTOCOL = names("""
     Holding: author name received version
     Model: age
     ModelReply: age seq
-    Moments: start
     NodeStatus: ago_s incarnation node values version
     Note: adds averages_edits can_fall_back candidate fallback_round has_left incarnation is_done
         is_sealed members node offer plan position receipt round_steps run serial wants
@@ -217,7 +216,6 @@ PROTOCOL = names("""
     Statement: answer ending generation has_data is_urgent layout members met proposal result run
         wants collection estimate leans
     Summary: is_withheld version
-    SwapMoments: start
     Sync: digest inventory pieces compressed
     Synced: digest inventory pieces compressed
     Term: seat update

@@ -213,14 +213,10 @@ RELATIVE = {
 """The request and the reply of `near.py`, which cannot carry a model by themselves."""
 
 
-MOMENTS = "moments"
-_MOMENTS = Codec(1, 1, _needs_model, _needs_model, lambda _: True)
-"""The codes of `moments.py`, which are no weights."""
-
 BYTES = "bytes"
 """A part of an update or a model of a lockstep, which is checked once it is whole."""
 
-_INTERNAL = {**RELATIVE, MOMENTS: _MOMENTS, BYTES: _MOMENTS}
+_INTERNAL = {**RELATIVE, BYTES: Codec(1, 1, _needs_model, _needs_model, lambda _: True)}
 
 
 def codec_of(name: str) -> Codec:

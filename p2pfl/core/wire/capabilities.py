@@ -24,7 +24,11 @@ class Capability(IntFlag):
     NO_DATA = 1 << 8
     """Mixes without training. A member announces it for as long as it has no data."""
     MOMENTS = 1 << 3
-    """Answers `SwapMoments`; announced only while its optimizer's moments are shared."""
+    """Swaps slices of its second moments on request; only releases up to 0.17 announce it."""
+    MOMENT_MEANS = 1 << 28
+    """Reads the extension `moments`; announced only while its optimizer's moments are shared."""
+    SMALL_HEADERS = 1 << 31
+    """Announced with `MOMENT_MEANS` if its `limits.header_bytes` is below the default."""
     ROBUST = 1 << 9
     """Runs under the byzantine fault model. Only such a node announces it."""
     SEALS = 1 << 5
@@ -81,6 +85,9 @@ _OF_SOME = (
     | Capability.MASSES
     | Capability.MASS_BY_ROWS
     | Capability.MEAN
+    | Capability.MOMENTS
+    | Capability.MOMENT_MEANS
+    | Capability.SMALL_HEADERS
     | Capability.NO_DATA
     | Capability.RETIREMENTS
     | Capability.ORIGINS

@@ -64,8 +64,6 @@ STATUS_BYTES_MAX = 2048
 DESCRIPTION_BYTES_MAX = 12_000
 DOCUMENTS_MAX = 256
 DOCUMENT_BYTES_MAX = 1 << 20
-SLICE_MAX = 1 << 20
-"""Second moments in one message."""
 COPY_VALUES_MAX = 1 << 20
 """Values of a frozen model in one message."""
 NOTES_MAX = 64
@@ -328,22 +326,6 @@ class Pull:
 
 
 @frozen
-class SwapMoments:
-    """Request to swap Adam's second moments; the payload is the sender's, from value `start` on."""
-
-    start: Count
-    payload: Encoded
-
-
-@frozen
-class Moments:
-    """Reply to `SwapMoments`: the responder's moments of the same values."""
-
-    start: Count
-    payload: Encoded
-
-
-@frozen
 class CopyModel:
     """Request to copy float32 values of a frozen model, in either direction.
 
@@ -539,15 +521,7 @@ class Model:
 
 
 Request: TypeAlias = (
-    Exchange
-    | QueryOutcome
-    | Probe
-    | Pull
-    | Sync
-    | SwapMoments
-    | CopyModel
-    | RoundSync
-    | ShareUpdates
+    Exchange | QueryOutcome | Probe | Pull | Sync | CopyModel | RoundSync | ShareUpdates
 )
 Reply: TypeAlias = (
     Flow
@@ -560,7 +534,6 @@ Reply: TypeAlias = (
     | Ack
     | Model
     | Synced
-    | Moments
     | Copied
     | RoundSynced
     | SharedUpdates

@@ -27,7 +27,7 @@ from typing import Any, TypeAlias, get_args
 import msgpack
 import numpy as np
 
-from p2pfl.core.codecs import BYTES, MOMENTS, NEAR, TERNARY, Bytes, Encoded, codec_of
+from p2pfl.core.codecs import BYTES, NEAR, TERNARY, Bytes, Encoded, codec_of
 from p2pfl.core.wire.fields import (
     brief_repr,
     checks_of,
@@ -42,7 +42,6 @@ from p2pfl.core.wire.messages import (
     BITMAP,
     BLOB_PART_BYTES_MAX,
     COPY_VALUES_MAX,
-    SLICE_MAX,
     STATUS_BYTES_MAX,
     UPDATES_BYTES_MAX,
     Body,
@@ -54,7 +53,6 @@ from p2pfl.core.wire.messages import (
     Holding,
     Model,
     ModelReply,
-    Moments,
     NodeStatus,
     NoteVersion,
     Offset,
@@ -70,7 +68,6 @@ from p2pfl.core.wire.messages import (
     ShareUpdates,
     SignedDigest,
     SignedNote,
-    SwapMoments,
     payload_of,
 )
 from p2pfl.errors import RuleError, UnknownMessageError, VersionError, WireError
@@ -137,8 +134,6 @@ _WithPayload: TypeAlias = (
     | ModelReply
     | CatchUp
     | Model
-    | SwapMoments
-    | Moments
     | CopyModel
     | Copied
     | RoundSync
@@ -328,11 +323,6 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
         raise WireError(f"{kind} has no payload")
     if not isinstance(shape, list) or len(shape) < 2:
         raise WireError(f"payload is {brief_repr(shape)}, expected [codec, size]")
-    if kind in ("swapmoments", "moments"):
-        size = count("size", shape[1])
-        if shape[0] != MOMENTS or not 0 < size <= SLICE_MAX:
-            raise WireError(f"payload is {brief_repr(shape)}, expected 1 to {SLICE_MAX} {MOMENTS}")
-        return Encoded(MOMENTS, size, np.empty(0, np.uint8))
     if kind in ("copymodel", "copied"):
         size = count("size", shape[1])
         if shape[0] != "float32" or not 0 < size <= COPY_VALUES_MAX:

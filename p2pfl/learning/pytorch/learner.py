@@ -370,8 +370,8 @@ class TorchLearner(Learner):
             raise
         self._weights.after_training()
         if self.moments is not None:
-            self.moments.merge()
-            self.moments.publish()
+            with self.cues.work if self.cues else nullcontext():
+                self.moments.merge()
         self._capture(private)
         return replace(update, pushed=pushed)
 

@@ -360,8 +360,8 @@ class LoopLearner(Learner):
         if all(map(is_finite, z)):
             self.weights.after_training()
             if self.moments is not None:
-                self.moments.merge()
-                self.moments.publish()
+                with self._cues.work:
+                    self.moments.merge()
             if self._capture():
                 return True
         self.undo()

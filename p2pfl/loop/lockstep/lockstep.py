@@ -344,7 +344,7 @@ class LockstepLoop(Loop):
             self._describe_model()  # a model may complete its configuration in its first step
         update = self._encode(), self._steps, self._round.rates, float(self._loss), seconds
         if self._learner.moments is not None:
-            self._learner.moments.publish()
+            self._learner.moments.merge()
         self._thread.call(partial(self._member.offer, *update))
         self._wait()
         self._next_round()

@@ -41,7 +41,6 @@ from p2pfl.core.wire.messages import (
     Flow,
     Model,
     ModelReply,
-    Moments,
     Packet,
     Probe,
     Pull,
@@ -52,7 +51,6 @@ from p2pfl.core.wire.messages import (
     RoundSynced,
     SharedUpdates,
     ShareUpdates,
-    SwapMoments,
     Sync,
     Synced,
     mismatch,
@@ -100,7 +98,6 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Probe: (Ack, Refused),
     Pull: (Model, Refused),
     Sync: (Synced, Refused),
-    SwapMoments: (Moments, Busy, Refused),
     CopyModel: (Copied, Busy, Refused),
     RoundSync: (RoundSynced, Busy, Refused),
     ShareUpdates: (SharedUpdates, Busy, Refused),
@@ -591,9 +588,6 @@ class Rpc:
             return Reason.MALFORMED
         if (payload := payload_of(reply)) is None or isinstance(reply, SharedUpdates):
             return None
-        if isinstance(request, SwapMoments) and isinstance(reply, Moments):
-            is_same = reply.start == request.start and payload.size == request.payload.size
-            return None if is_same else Reason.SHAPE
         if isinstance(request, RoundSync):
             return None if payload.size <= request.count else Reason.SHAPE
         if isinstance(request, CopyModel):

@@ -32,7 +32,6 @@ from p2pfl.core.wire.messages import (
     Holding,
     Model,
     ModelReply,
-    Moments,
     NodeStatus,
     NoteVersion,
     Offset,
@@ -52,7 +51,6 @@ from p2pfl.core.wire.messages import (
     SignedDigest,
     SignedNote,
     Status,
-    SwapMoments,
     Sync,
     Synced,
     mismatch,
@@ -93,14 +91,13 @@ INVENTORY = st.none() | st.lists(st.builds(Holding, *DOCUMENT, COUNT), max_size=
 PIECE = st.builds(Piece, *DOCUMENT, st.integers(0, 2**20), REAL, exactly(96), COUNT, st.binary())
 PIECES = st.lists(PIECE, max_size=2).map(tuple)
 VALUES = st.none() | payloads().filter(lambda payload: payload.codec == "float32")
-CODES = st.binary(min_size=1, max_size=40).map(
-    lambda data: Encoded("moments", len(data), np.frombuffer(data, np.uint8))
+BLOB = st.binary(min_size=1, max_size=40).map(
+    lambda data: Encoded("bytes", len(data), np.frombuffer(data, np.uint8))
 )
 VERSIONS = st.lists(st.builds(NoteVersion, NODE, COUNT), max_size=3).map(tuple)
 NOTES = st.lists(st.builds(SignedNote, st.binary(), exactly(0, 96)), max_size=2).map(tuple)
 OFFSET = st.builds(Offset, exactly(32), COUNT)
 WANTS = st.lists(OFFSET, max_size=2).map(tuple)
-BLOB = CODES.map(lambda codes: replace(codes, codec="bytes"))
 PART = st.none() | OFFSET, st.none() | BLOB
 BODIES: dict[type, st.SearchStrategy[Body]] = {
     Exchange: st.builds(
@@ -131,8 +128,6 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
     Model: st.builds(Model, AGE, st.none() | payloads()),
     Sync: st.builds(Sync, exactly(16), INVENTORY, PIECES),
     Synced: st.builds(Synced, exactly(16), INVENTORY, PIECES),
-    SwapMoments: st.builds(SwapMoments, COUNT, CODES),
-    Moments: st.builds(Moments, COUNT, CODES),
     CopyModel: st.builds(CopyModel, exactly(32), COUNT, st.integers(0, 2**20), VALUES),
     Copied: st.builds(Copied, COUNT, VALUES),
     RoundSync: st.builds(RoundSync, VERSIONS, NOTES, WANTS, st.integers(0, 2**22), *PART),

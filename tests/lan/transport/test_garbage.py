@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from p2pfl.core.wire.messages import SwapMoments
+from p2pfl.core.wire.messages import ShareUpdates
 from p2pfl.errors import PeerError
 from tests.lan.test_tls import keyed, member
 from tests.lan.transport.test_http import SMALL, closed_port, packet, raw_server, serving
@@ -41,7 +41,7 @@ async def test_a_failed_request_frees_its_payload_at_once(peer, has_key):
     async def request():
         payload = replace(SMALL, data=SMALL.data.copy())
         with suppress(PeerError):
-            await client.request(address, packet(SwapMoments(0, payload)))
+            await client.request(address, packet(ShareUpdates(0, payload)))
         return weakref.ref(payload.data)
 
     async with peer() as address, keyed(member("anna")) if has_key else serving() as client:

@@ -1,20 +1,15 @@
 """Shared second moments and drift correction between whole nodes."""
 
 import asyncio
-from itertools import pairwise
 
 import numpy as np
 import pytest
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import MOMENTS, Encoded
-from p2pfl.core.parameters import CHUNK
-from p2pfl.core.update import moments
-from p2pfl.core.update.moments import SharedMoments, SliceSchedule
-from p2pfl.core.wire import wire
+from p2pfl.core.update.moments import SMALL_PAGE_MAX
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Busy, Reason, SwapMoments
-from p2pfl.errors import WireError
+from p2pfl.node.exchange.moments import MOMENTS_EXTENSION
+from tests.core.update.test_moments import Optimizer
 from tests.node.swarm import FAST, NAMES, Quadratic, TransportProxy, targets, virtual
 
 CORRECTING = FAST | {"drift_correction": True}
@@ -25,14 +20,8 @@ class WithMoments(Quadratic):
 
     def __init__(self, target, second):
         super().__init__(target)
-        self.second = np.full(target.size, second, np.float32)
-        self.moments = SharedMoments(self, target.size)
-
-    def read(self, at):
-        return self.second[at].copy()
-
-    def average(self, at, theirs):
-        self.second[at] = (self.second[at] + theirs) / 2
+        optimizer = Optimizer(np.full(target.size, second))
+        self.second, self.moments = optimizer.second, optimizer.shared
 
     def step(self, *args):
         self.moments.merge()
@@ -49,51 +38,33 @@ class Listening(TransportProxy):
         return await self.inner.request(address, packet, *args)
 
 
-def swap_of(count, start=0):
-    return SwapMoments(start, Encoded(MOMENTS, count, np.full(count, 200, np.uint8)))
+def pages_sent_by(node):
+    return [page for one in node.transport.sent if (page := one.extensions.get(MOMENTS_EXTENSION))]
 
 
-def test_a_code_is_within_a_fifth_of_its_moment_and_zero_means_unknown():
-    values = np.logspace(-29, 8, 1000, dtype=np.float32)
-    np.testing.assert_allclose(moments.decode(moments.encode(values)), values, rtol=0.2001)
-    odd = np.array([np.nan, np.inf, 0, -1, 1e30], np.float32)
-    assert moments.encode(odd).tolist() == [0, 0, 1, 1, 255]
-    assert np.isnan(moments.decode(np.zeros(1, np.uint8))).all()
+def unlike_learners(size=10):
+    return [WithMoments(t, v) for t, v in zip(targets(2, size), (1, 64), strict=True)]
 
 
-@pytest.mark.parametrize("size", [10, 5000, 100_000_000])
-def test_slices_cover_a_model_for_a_sixteenth_of_its_bytes(size):
-    schedule = SliceSchedule(size)
-    part = Encoded("float32", min(size, 1 << 22), np.empty(0, np.uint8))
-    slices = []
-    exchanges = 0
-    while sum(at.stop - at.start for at in slices) < size:
-        schedule.on_exchange(part)
-        exchanges += 1
-        slices += filter(None, [schedule.take(np.random.default_rng(0))])
-    assert all(b.start == a.stop % size for a, b in pairwise(slices))
-    assert max(at.stop - at.start for at in slices) <= moments.SLICE_MAX
-    assert exchanges * part.nbytes == pytest.approx(16 * size, rel=0.05)
-
-
-def test_a_diverged_peer_cannot_freeze_a_node():
-    learner = WithMoments(np.zeros(8, np.float32), 1e-4)
-    learner.moments.codes(slice(0, 8))
-    learner.moments.receive(0, moments.encode(np.full(8, 1e8, np.float32)))
-    learner.moments.merge()
-    assert learner.second.max() < 0.1
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("size", [10, CHUNK + 300])
+@pytest.mark.parametrize("size", [100, 5000])
 @virtual
-async def test_moments_meet_in_the_middle(swarm, size):
-    learners = [WithMoments(t, v) for t, v in zip(targets(2, size), (1, 64), strict=True)]
+async def test_moments_meet_in_between(swarm, size):
+    learners = unlike_learners(size)
     for name, learner in zip(NAMES, learners, strict=False):
         swarm.start(name, learner)
-    await asyncio.sleep(10)
-    for learner in learners:
-        assert 20 < learner.second.min() <= learner.second.max() < 45
+    await asyncio.sleep(5)
+    ours, theirs = (learner.second.mean() for learner in learners)
+    assert 8 < ours < 56
+    assert ours == pytest.approx(theirs, rel=0.5)
+
+
+@virtual
+async def test_a_peer_with_small_headers_gets_short_pages(swarm):
+    ours, theirs = unlike_learners(200_000)
+    node = swarm.start("a1", ours, around=Listening)
+    swarm.start("b2", theirs, limits={"header_bytes": 16_384})
+    await asyncio.sleep(1.5)
+    assert 0 < max(map(len, pages_sent_by(node))) <= 4 + SMALL_PAGE_MAX
 
 
 @pytest.mark.parametrize(
@@ -101,15 +72,26 @@ async def test_moments_meet_in_the_middle(swarm, size):
 )
 @virtual
 async def test_a_node_that_does_not_share_keeps_its_moments_to_itself(swarm, options):
-    ours, theirs = (WithMoments(t, v) for t, v in zip(targets(2), (1, 64), strict=True))
+    ours, theirs = unlike_learners()
     node = swarm.start("a1", ours, around=Listening, **options)
-    peer = swarm.start("b2", theirs)
+    peer = swarm.start("b2", theirs, around=Listening)
     await asyncio.sleep(5)
-    assert not peer.peers.supports(node.id, Capability.MOMENTS)
-    assert isinstance((await peer.rpc.call(node.id, swap_of(10))).body, Busy)
-    assert not any(isinstance(packet.body, SwapMoments) for packet in node.transport.sent)
+    assert node.peers.supports(peer.id, Capability.MOMENT_MEANS)
+    assert not peer.peers.supports(node.id, Capability.MOMENT_MEANS)
+    assert not (pages_sent_by(node) or pages_sent_by(peer))
     assert (ours.second == 1).all()
     assert (theirs.second == 64).all()
+
+
+@virtual
+async def test_a_page_of_another_shape_is_a_fault_but_the_weights_mix(swarm):
+    ours, theirs = unlike_learners()
+    theirs.moments = Optimizer(np.ones((2, 5))).shared
+    node, peer = swarm.start("a1", ours), swarm.start("b2", theirs)
+    await asyncio.sleep(3)
+    assert node.recorder.counters.by_peer[peer.id]["malformed"]
+    assert (ours.second == 1).all()
+    assert np.abs(node.state.x - ours.target).max() > 0.1
 
 
 def test_privacy_and_robust_mode_switch_both_off():
@@ -143,14 +125,3 @@ async def test_correction_brings_nodes_together_and_survives_a_restart(swarm):
         "a1", Quadratic(targets(3)[0]), swarm="a1", incarnation=2, saved=saved, train=CORRECTING
     )
     assert again.state.correction.term.any()
-
-
-@virtual
-async def test_moments_beyond_the_model_are_refused(swarm):
-    node, peer = (
-        swarm.start(n, WithMoments(t, 1)) for n, t in zip(NAMES, targets(2), strict=False)
-    )
-    await asyncio.sleep(2)
-    assert (await node.rpc.call(peer.id, swap_of(10, start=1))).body.reason is Reason.SHAPE
-    with pytest.raises(WireError, match="expected 1 to 1048576 moments"):
-        wire.decode(wire.encode(node.rpc.packet(swap_of(moments.SLICE_MAX + 1), peer.id)))
