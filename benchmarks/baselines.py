@@ -8,16 +8,18 @@ a number of steps takes so many for each exchange or round, and so sends the def
     own      accuracy of the nodes' own models, or of FedAvg's, over the last tenth of the run
     served   accuracy of the models that the nodes hand out at the end
 
-The parts are `shallow`, `deep` and `long`. The last trains the deep network for 60 s at the default
-rate of 0.1, on the exponential graph, and also by plain averaging, which is our gossip without its
-update rule. They need Debian's dataset-fashion-mnist.
+The parts are `shallow`, `deep`, `one_byte` and `long`. In `one_byte`, FedAvg trains the shallow
+network and rounds its changes to int8, with the default's bytes and with twice as many; it loses no
+step to its exchanges. `long` trains the deep network for 60 s at the default rate of 0.1, on the
+exponential graph, and also by plain averaging, which is our gossip without its update rule. They
+need Debian's dataset-fashion-mnist.
 """
 
 from __future__ import annotations
 
 import gzip
-from collections.abc import Callable
-from functools import cache, partial
+from contextlib import closing
+from functools import cache
 from statistics import fmean
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -25,39 +27,42 @@ from typing import Any, NamedTuple
 import numpy as np
 from _race.course import DEBIAN_DATA
 from _shared.report import progress, run_parts, spread
-from _shared.results import resumable
+from _shared.results import best_rate, resumable
+from _shared.rounding import in_one_byte
 
 from p2pfl import Scenario
+from p2pfl.errors import LearnerError
 from p2pfl.learning.numpy_learner import MLP
 from p2pfl.learning.simulated.batched import TEST_ROWS
 from p2pfl.scenario.play import play
+from p2pfl.scenario.sim_engine.learners import Learners
 
 NODES, SECONDS = 10, 3
 TUNING_SEED, SEEDS = 0, (1221, 1222, 1223)
 STEP_S = 0.005
-DEEP = MLP(196, 64, 64, 64, 64, 10)
+SHALLOW, DEEP = MLP(196, 64, 10), MLP(196, 64, 64, 64, 64, 10)
 
 
 class Method(NamedTuple):
     """A row's way to train, and for a reference its steps for each exchange or round."""
 
     name: str
-    local_steps: int = 1
+    local_steps: float = 1
 
     @property
     def node_keys(self) -> dict[str, Any]:
-        if self == DEFAULT:
+        if self == DEFAULT or self.name == ONE_BYTE:
             return {}
         if self == PLAIN:
             return {"train": {"momentum": 0}}
         return {"preset": "ad-psgd", "train": {"steps_max": self.local_steps}}
 
     def __str__(self) -> str:
-        return self.name if self.local_steps == 1 else f"{self.name}, {self.local_steps} steps"
+        return self.name if self.local_steps == 1 else f"{self.name}, {self.local_steps:.3g} steps"
 
 
 DEFAULT, PLAIN = Method("default"), Method("plain averaging")
-AD_PSGD, FEDAVG = "AD-PSGD", "FedAvg"
+AD_PSGD, FEDAVG, ONE_BYTE = "AD-PSGD", "FedAvg", "FedAvg in int8"
 
 
 class Outcome(NamedTuple):
@@ -97,6 +102,8 @@ def run(
         duration={"seconds": seconds},
         measure={"model": "own", "samples": 20, **server},
     )
+    if method.name == ONE_BYTE:
+        return rounded_fedavg(scenario, model, method.local_steps)
     trace = play(scenario)
     late, steps = trace.times > 0.89 * seconds, trace.steps / NODES
     if server:
@@ -107,6 +114,29 @@ def run(
         served = np.mean([model.outputs(one, x).argmax(1) == y for one in trace.models.values()])
     own = np.nan_to_num(trace.accuracy[late]).mean()
     return Outcome(100 * own, 100 * served, steps, trace.sent[-1].mean() / 1e6)
+
+
+def rounded_fedavg(scenario: Scenario, model: MLP, local_steps: float) -> Outcome:
+    """Run FedAvg on the scenario's shards; nodes and server send changes at one byte a weight."""
+
+    def sent(change: np.ndarray) -> np.ndarray:
+        arrays = model.layout.arrays(change).values()
+        return np.concatenate(list(map(in_one_byte, arrays)), axis=None)
+
+    steps, scores = round(scenario.duration.seconds / STEP_S), []
+    rounds = np.array_split(range(steps), round(steps / local_steps))
+    with closing(Learners(scenario)) as learners, np.errstate(all="ignore"):
+        nodes = [learners.create(index, 0) for index in range(NODES)]
+        weights, rows = nodes[0].initial(), np.float32([node.samples for node in nodes])
+        for taken in rounds:
+            try:
+                changes = [sent(node.step(weights, len(taken), None).delta) for node in nodes]
+            except LearnerError:  # the search tries rates that diverge
+                return Outcome(0, 0, steps, 0)
+            weights = weights + sent(np.average(changes, 0, rows))
+            if taken[-1] > 0.89 * steps:
+                scores.append(100 * nodes[0].evaluate(weights).accuracy)
+    return Outcome(fmean(scores), scores[-1], steps, len(rounds) * 2 * model.layout.size / 1e6)
 
 
 def exchange_bytes(model: MLP) -> int:
@@ -120,16 +150,9 @@ def with_equal_bytes(name: str, model: MLP, megabytes: float, seconds: float = S
     return Method(name, round(seconds / STEP_S / exchanges))
 
 
-def best_rate(outcome: Callable[[float], Outcome], rate: float) -> float:
-    """Return a rate whose own models are no worse than those of its half and its double."""
-    while (best := max(rate, rate / 2, rate * 2, key=lambda one: outcome(one).own)) != rate:
-        rate = best
-    return rate
-
-
 def tuned_row(model: MLP, method: Method, topology: str) -> dict[str, Any]:
     first = 0.00625 if method == DEFAULT else 0.05  # its momentum lengthens the steps
-    rate = best_rate(partial(run, model, method, topology, TUNING_SEED), first)
+    rate = best_rate(lambda one: run(model, method, topology, TUNING_SEED, one).own, first)
     return row(model, method, topology, rate, SECONDS)
 
 
@@ -138,7 +161,7 @@ def row(model: MLP, method: Method, topology: str, rate: float, seconds: float) 
     own, served, steps, megabytes = zip(*outcomes, strict=True)
     return {
         "method": str(method),
-        "graph": "server" if method.name == FEDAVG else topology,
+        "graph": "server" if method.name in (FEDAVG, ONE_BYTE) else topology,
         "rate": rate,
         "own": spread(own),
         "served": spread(served),
@@ -157,11 +180,18 @@ def compare(model: MLP) -> list[dict[str, Any]]:
 
 
 def shallow() -> list[dict[str, Any]]:
-    return compare(MLP(196, 64, 10))
+    return compare(SHALLOW)
 
 
 def deep() -> list[dict[str, Any]]:
     return compare(DEEP)
+
+
+def one_byte() -> list[dict[str, Any]]:
+    default = tuned_row(SHALLOW, DEFAULT, "exponential")
+    rounds = 1e6 * default["MB a node"] / (2 * SHALLOW.layout.size)
+    methods = (Method(ONE_BYTE, max(SECONDS / STEP_S / (times * rounds), 1)) for times in (1, 2))
+    return [default, *(tuned_row(SHALLOW, one, "exponential") for one in methods)]
 
 
 def long() -> list[dict[str, Any]]:
@@ -172,4 +202,4 @@ def long() -> list[dict[str, Any]]:
 
 if __name__ == "__main__":
     with resumable():
-        run_parts(__doc__, [shallow, deep, long], ["numpy"])
+        run_parts(__doc__, [shallow, deep, one_byte, long], ["numpy"])

@@ -7,6 +7,8 @@
     python benchmarks/harm.py --mode long --batchnorm      against train.freeze_batchnorm = false
     python benchmarks/harm.py --mode absence        a member departs, is starved or stalls
     python benchmarks/harm.py --mode absence --faults starved stalls
+    python benchmarks/harm.py --mode lines          thin and fast lines, against release 0.17
+    python benchmarks/harm.py --mode lines --only 3 17 --without plain epochs
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
     python benchmarks/harm.py --commit main
 
@@ -27,6 +29,12 @@ the run. Its "gain" is over the same swarm with that member dead, and its "gain 
 same fault with staleness_rule = "plain". "Own gain" is the latter for the stalling member's own
 served model, in the worst tenth of its scores.
 
+Lines range from unlimited to so thin that a whole model takes 150 steps. That mode also draws
+latencies, rings, unequal speeds, churn, partitions, late starters and relays, for perceptrons,
+convnets, a transformer with embeddings and LoRA. Each run ends after the same steps, and is scored
+over their last tenth. Its "gain" is over the release of --against, and its "gain over plain" over
+train.momentum = 0. On thin lines, that release also runs the draw by epochs.
+
 Finished runs are kept, and used again while the code is the same. The images are Debian's
 dataset-fashion-mnist.
 """
@@ -38,14 +46,17 @@ import itertools
 import logging
 import shlex
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import torch
+from _harm import lines_report, lines_runs
 from _harm.absences import absence, draw_absence
 from _harm.batchnorm import draw_norms, with_norms
 from _harm.draws import draw
 from _harm.gossip_draws import OPTIMIZERS
+from _harm.lines_draws import THIN_STEPS, draw_line
 from _harm.scripts import scripts_of
 from _harm.weak_members import PLAIN, draw_stalling, draw_starved, weak_member
 from _harm.wide import draw_wide, optimizer_of, run_wide
@@ -54,7 +65,7 @@ from _shared.report import finish, progress, table
 from _shared.results import Figures, Results, difference, digest, join_options, resumable
 from _skew import runners
 
-from p2pfl.errors import ProgramError
+from p2pfl.errors import ConfigError, ProgramError
 
 REMEDIES_OFF = {
     "epochs": ["train.common_steps=false", "train.freeze_batchnorm=false"],
@@ -62,15 +73,19 @@ REMEDIES_OFF = {
     "long": ["train.momentum=0", "train.drift_correction=false"],
     "batchnorm": ["train.freeze_batchnorm=false"],
     "absence": ["train.keep_classes=false"],
+    "lines": ["train.momentum=0"],
 }
 WEAK_MEMBERS = {"starved": draw_starved, "stalls": draw_stalling}
 FAULTS = {"departure": "absence", **{one: one for one in WEAK_MEMBERS}}
 """Those of --mode absence, each with the mode of its own search."""
 TASK_FILES = {"long": draw_wide, "batchnorm": draw_norms, "absence": draw_absence, **WEAK_MEMBERS}
+TASK_FILES |= {"lines": draw_line}
 """The modes that draw task files instead of scripts."""
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 GAINS |= {"gain over plain": "beside plain", "own gain": "own accuracy"}
 LEARNT = 60
+RELEASE = "9b450e07"
+"""The commit of 0.17."""
 
 
 def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures:
@@ -80,6 +95,10 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     script, seed = draw(number), 1000 * number + repeat
     if mode == "long":
         return run_wide(draw_wide(number), seed, keys)
+    if mode == "lines":
+        return lines_runs.in_gossip(draw_line(number), seed, keys)
+    if mode == "lines, by epochs":
+        return lines_runs.by_epochs(draw_line(number), seed)
     if mode == "batchnorm":
         return with_norms(draw_norms(number), seed, keys)
     if mode == "absence":
@@ -97,19 +116,31 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
 
 
 class Search:
-    """Measures each run once."""
+    """Measures each run once; `release` is what --mode lines compares with."""
 
-    def __init__(self, checkout: Checkout, options: argparse.Namespace) -> None:
+    def __init__(
+        self, checkout: Checkout, release: Checkout | None, options: argparse.Namespace
+    ) -> None:
         self._checkout, self._results, self._options = checkout, Results(options.results), options
-        folders = (ROOT / "benchmarks" / name for name in ("_board", "_harm", "_race", "_skew"))
-        self._scripts = digest(file for folder in folders for file in folder.glob("*.py"))
-        self._package = digest(checkout.folder.rglob("*.py"))
+        self._release = release
+        sources = ("_board/*", "_harm/*", "_race/*", "_skew/*")
+        if release:  # its runs are worth keeping while the other benchmarks change
+            sources = ("_harm/gossip_*", *(f"_harm/lines_{x}" for x in ("draws", "models", "runs")))
+        self._scripts = digest(f for one in sources for f in ROOT.glob(f"benchmarks/{one}.py"))
+        self._packages = {c: digest(c.folder.rglob("*.py")) for c in (checkout, release) if c}
 
-    def run(self, number: int, repeat: int, mode: str, keys: Sequence[str] = ()) -> Figures:
-        call = number, repeat, mode, keys
-        run = {"call": call, "code": self._scripts + self._package * (mode != "pooled")}
+    def run(
+        self,
+        number: int,
+        repeat: int,
+        mode: str,
+        keys: Sequence[str] = (),
+        checkout: Checkout | None = None,
+    ) -> Figures:
+        call, checkout = (number, repeat, mode, keys), checkout or self._checkout
+        run = {"call": call, "code": self._scripts + self._packages[checkout] * (mode != "pooled")}
         if (found := self._results.find(run)) is None:
-            found = self._checkout.call(measure, *call)
+            found = checkout.call(measure, *call)
             self._results.add(run, found)
         return found
 
@@ -122,14 +153,26 @@ class Search:
             on, plain = ({**one, "beside plain": one["accuracy"]} for one in (on, plain))
             return on, plain | dead
         off = [*keys, *REMEDIES_OFF[mode]]
-        return self.run(number, repeat, mode, keys), self.run(number, repeat, mode, off)
+        on = self.run(number, repeat, mode, keys)
+        if not self._release:
+            return on, self.run(number, repeat, mode, off)
+        release = self.run(number, repeat, mode, checkout=self._release)
+        if "plain" in self._options.without:
+            return on, release
+        plain = self.run(number, repeat, mode, off)
+        return on | {"beside plain": on["accuracy"]}, release | {"beside plain": plain["accuracy"]}
+
+    def _by_epochs(self, number: int) -> Figures | None:
+        if "epochs" in self._options.without or draw_line(number).line_steps < THIN_STEPS:
+            return None
+        return self.run(number, 0, "lines, by epochs", checkout=self._release)
 
     def describe(self, number: int) -> str:
         return str(TASK_FILES.get(self._options.mode, draw)(number))
 
     def _drawn(self) -> Iterator[dict[str, Any]]:
         """Yield the first cells of a row for each script that is not dropped."""
-        for number in itertools.count(self._options.first):
+        for number in self._options.only or itertools.count(self._options.first):
             if self._options.optimizers:
                 if optimizer_of(draw_wide(number)) in self._options.optimizers:
                     yield {"script": number}
@@ -145,10 +188,13 @@ class Search:
             progress(f"{len(rows) + 1} of {count}, script {number}: {self.describe(number)}")
             on, off = self.pair(number, 0)
             reference = "dead" if self._options.mode in WEAK_MEMBERS else "off"
+            reference = "release" if self._release else reference
             row.update({reference: off["accuracy"], "defaults": on["accuracy"]})
             row.update({name: on[one] - off[one] for name, one in GAINS.items() if one in on})
             if "norm" in on:
                 row.update({"norm, off": off["norm"], "norm": on["norm"]})
+            if self._release:
+                row.update(lines_report.columns(on, off, self._by_epochs(number)))
             rows.append(row)
         return sorted(rows, key=lambda row: row["gain"])
 
@@ -176,6 +222,7 @@ def _command(number: int, options: argparse.Namespace) -> str:
     mode = ["long", "--batchnorm"] if options.batchnorm else mode
     words = ["--first", str(number), "--count", "1", "--mode", *mode]
     words += ["--commit", options.commit] if options.commit else []
+    words += ["--against", options.against] if options.against else []
     words += ["--set", *options.set] if options.set else []
     return f"python benchmarks/harm.py {shlex.join(words)}"
 
@@ -188,6 +235,9 @@ def parse() -> argparse.Namespace:
     add("--mode", choices=[one for one in REMEDIES_OFF if one != "batchnorm"], default="epochs")
     add("--first", type=int, default=1000, help="the number of the first script")
     add("--count", type=int, default=60, help="so many scripts that pooled training learns")
+    add("--only", nargs="+", type=int, metavar="NUMBER", help="in place of --first and --count")
+    add("--against", metavar="COMMIT", help="of --mode lines; by default release 0.17")
+    add("--without", nargs="+", choices=["plain", "epochs"], default=[], help="of --mode lines")
     add("--optimizers", nargs="+", choices=OPTIMIZERS, help="of --mode long; others are skipped")
     add("--faults", nargs="+", choices=FAULTS, help="of --mode absence; by default each in turn")
     add("--batchnorm", action="store_true", help="with --mode long, draw networks that have it")
@@ -198,6 +248,10 @@ def parse() -> argparse.Namespace:
     add("--results", type=Path, default=ROOT / "runs/harm.jsonl", help="keeps finished runs")
     add("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
+    if options.only:
+        options.first, options.count = min(options.only), len(options.only)
+    if (options.against or options.without) and options.mode != "lines":
+        parser.error("--against and --without need --mode lines")
     if min(options.count, options.repeats, options.first + 1) < 1:
         parser.error("--count and --repeats must be at least 1, and --first at least 0")
     if options.optimizers and options.mode != "long":
@@ -224,9 +278,12 @@ def main() -> None:
 
 
 def search_and_print(options: argparse.Namespace) -> dict[str, Any]:
-    with checked_out(options.commit) as checkout:
-        search = Search(checkout, options)
-        rows = search.first_look()
+    is_lines = options.mode == "lines"
+    earlier = checked_out(options.against or RELEASE) if is_lines else nullcontext()
+    with checked_out(options.commit) as checkout, earlier as release:
+        search = Search(checkout, release, options)
+        if not (rows := search.first_look()):
+            raise ConfigError("each script of --only was dropped or skipped; name others")
         mean = {"scripts": len(rows), **_gains([search.pair(row["script"], 0) for row in rows])}
         print(table(rows), table([mean]), sep="\n\n", end="\n\n", flush=True)
         losses = (row["script"] for row in rows if _loss(row) > options.repeat_above)
@@ -235,7 +292,10 @@ def search_and_print(options: argparse.Namespace) -> dict[str, Any]:
         print(f"on {options.repeats} further seeds", table(repeated), "", sep="\n")
     for number in (row["script"] for row in repeated):
         print(f"{search.describe(number)}\n    {_command(number, options)}")
-    return {"scripts": rows, "mean": mean, "repeated": repeated}
+    summary = lines_report.summary(rows, repeated) if is_lines else {}
+    for name, value in summary.items():
+        print(f"{name}: {round(value, 1) if isinstance(value, float) else value or '-'}")
+    return {"scripts": rows, "mean": mean, "repeated": repeated, **summary}
 
 
 if __name__ == "__main__":

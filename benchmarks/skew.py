@@ -3,6 +3,7 @@
     python benchmarks/skew.py                       the small cases
     python benchmarks/skew.py two-classes --seeds 901 902 --runners epochs fedavg
     python benchmarks/skew.py batchnorm --runners epochs --commit main
+    python benchmarks/skew.py constant-rate --step-ms 0 --runners gossip one-byte one-byte-twice
 
 All runners get the same batches, and the swarms run in virtual time. Each score is that of the
 model at the end, and not of the best one on the way. Each case runs at its own step time, and at
@@ -12,6 +13,9 @@ model at the end, and not of the best one on the way. Each case runs at its own 
     epochs, gossip, lockstep  the three modes of p2pfl
     fedavg                    a server, with as many rounds as the bytes of `epochs` pay for
     fedavg-short              the same with rounds of six steps, whatever they cost
+    one-byte, one-byte-twice  FedAvg whose changes are rounded to int8, with the bytes of `gossip`
+                              or twice as many. Its rate is doubled or halved while that gains on
+                              the very seeds that are shown. These two run only if they are named.
 
 Finished runs are kept, and used again while the code is the same. The data are Debian's
 dataset-fashion-mnist.
@@ -29,12 +33,14 @@ from typing import Any
 import torch
 from _shared.commit import ROOT, Checkout, checked_out
 from _shared.report import finish, progress, table
-from _shared.results import Figures, Results, digest, join_options, resumable
+from _shared.results import Figures, Results, best_rate, digest, join_options, resumable
 from _skew import runners
 from _skew.cases import CASES, SMALL, Case
 
 MODES = "epochs", "gossip", "lockstep"
 RUNNERS = "pooled", *MODES, "fedavg", "fedavg-short"
+ONE_BYTE = {"one-byte": 1, "one-byte-twice": 2}
+"""Each with its bytes, as a multiple of those of gossip."""
 SHORT_ROUND_STEPS = 6
 
 
@@ -63,6 +69,18 @@ class Runs:
             rounds = self.figures(case, "epochs", seed)["MB"] / runners.round_megabytes(case)
         return self._once("", "fedavg", case, seed, min(max(round(rounds), 1), case.steps))
 
+    def one_byte(self, case: Case, times: int, seeds: Sequence[int]) -> tuple[float, list[Figures]]:
+        """Return the best rate of FedAvg with so many times the bytes of gossip, and its runs."""
+        megabytes = times * fmean(self.figures(case, "gossip", seed)["MB"] for seed in seeds)
+        rounds = min(max(round(megabytes / runners.round_megabytes(case, True)), 1), case.steps)
+
+        def runs(rate: float) -> list[Figures]:
+            tried = case._replace(rate=rate, step_s=0)
+            return [self._once("", "fedavg", tried, seed, rounds, True) for seed in seeds]
+
+        rate = best_rate(lambda one: fmean(run["accuracy"] for run in runs(one)), case.rate)
+        return rate, runs(rate)
+
     def _once(self, package: str, *call: Any) -> Figures:
         run = {"call": call, "code": self._scripts + package}
         if (found := self._results.find(run)) is None:
@@ -85,7 +103,11 @@ def rows_of(
 ) -> Iterator[dict[str, Any]]:
     for runner in options.runners:
         progress(f"{name}, {runner}")
-        yield _row(runner, [runs.figures(case, runner, seed) for seed in options.seeds])
+        if runner in ONE_BYTE:
+            rate, found = runs.one_byte(case, ONE_BYTE[runner], options.seeds)
+            yield _row(f"{runner}, rate {rate:g}", found)
+        else:
+            yield _row(runner, [runs.figures(case, runner, seed) for seed in options.seeds])
     if case.published:
         yield _row("published by Flower (best round, 500 passes)", [{"accuracy": case.published}])
 
@@ -96,7 +118,7 @@ def parse() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("cases", nargs="*", metavar="CASE", default=list(SMALL), help=", ".join(CASES))
-    add("--runners", nargs="+", choices=RUNNERS, default=RUNNERS, metavar="RUNNER")
+    add("--runners", nargs="+", choices=[*RUNNERS, *ONE_BYTE], default=RUNNERS, metavar="RUNNER")
     add("--seeds", nargs="+", type=int, default=[901, 902, 903])
     add("--step-ms", nargs="+", type=float, default=[0, 25], help="0 is the case's own step time")
     add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="configure the nodes")

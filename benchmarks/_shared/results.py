@@ -9,7 +9,7 @@ import hashlib
 import json
 import math
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import fmean, stdev
@@ -89,3 +89,10 @@ def difference(ours: Sequence[float], theirs: Sequence[float]) -> tuple[float, f
     if not all(map(math.isfinite, gaps)):
         return math.nan, None
     return fmean(gaps), stdev(gaps) / math.sqrt(len(gaps)) if len(gaps) > 1 else None
+
+
+def best_rate(score: Callable[[float], float], rate: float) -> float:
+    """Return a rate whose score is no worse than those of its half and its double."""
+    while (best := max(rate, rate / 2, rate * 2, key=score)) != rate:
+        rate = best
+    return rate

@@ -10,6 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 from _shared.results import Figures
+from _shared.rounding import in_one_byte
 from _skew.cases import Case
 from _skew.work import MODELS, Data, data_of
 from torch import Tensor, nn
@@ -96,25 +97,35 @@ def pooled(case: Case, seed: int, scripts_of: ScriptsOf = _scripts) -> Figures:
     return {"accuracy": first.accuracy()}
 
 
-def round_megabytes(case: Case) -> float:
+def round_megabytes(case: Case, is_rounded: bool = False) -> float:
     """Return the traffic of a round of FedAvg, in which each device sends and gets a model."""
-    model_bytes = sum(one.nbytes for one in MODELS[case.model]().state_dict().values())
+    arrays = MODELS[case.model]().state_dict().values()
+    model_bytes = sum(one.numel() if is_rounded else one.nbytes for one in arrays)
     return 2 * case.devices * model_bytes / 1e6
 
 
-def fedavg(case: Case, seed: int, rounds: int) -> Figures:
-    """A server averages the models by their rows, and each device keeps its optimizer's state."""
+def fedavg(case: Case, seed: int, rounds: int, is_rounded: bool = False) -> Figures:
+    """A server averages the models by their rows, and each device keeps its optimizer's state.
+
+    Args:
+        is_rounded: the devices and the server send their changes, at one byte a weight.
+    """
     scripts = _scripts(case, seed)
+
+    def sent(new: Tensor, old: Tensor) -> Tensor:
+        return old + torch.from_numpy(in_one_byte((new - old).numpy())) if is_rounded else new
+
     for steps in np.array_split(range(case.steps), rounds):
+        before = [one.clone() for one in scripts[0].values()]
         for script in scripts:
             for _ in steps:
                 script.step(next(script.batches))
                 script.scheduler.step()
-        for copies in zip(*(script.values() for script in scripts), strict=True):
-            mean = torch.stack(copies, -1) @ _shares(scripts)
+        for old, *copies in zip(before, *(script.values() for script in scripts), strict=True):
+            mean = sent(torch.stack([sent(one, old) for one in copies], -1) @ _shares(scripts), old)
             for copy in copies:
                 copy.copy_(mean)
-    return {"accuracy": scripts[0].accuracy(), "MB": rounds * round_megabytes(case)}
+    return {"accuracy": scripts[0].accuracy(), "MB": rounds * round_megabytes(case, is_rounded)}
 
 
 def in_swarm(
