@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from pathlib import Path
 from typing import Any
@@ -21,9 +22,11 @@ from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Floats, Presence, Progress, Trace
 from p2pfl.storage.identity import IDENTITY, JOURNAL
 from p2pfl.storage.journal import read
+from tests.integration.nodes import PATIENCE_S
 
 UP, PAUSED, DOWN = Presence.UP, Presence.PAUSED, Presence.DOWN
 APART = 1.0, 4.0
+SIDES = "n1, n2 | n3, n4"
 
 SCENARIO = Scenario.model_validate(
     {
@@ -52,6 +55,9 @@ SCENARIO = Scenario.model_validate(
         "expect": {"mean_accuracy": ">= 0.5", "deaths": "<= 0", "stall_s": "<= 8"},
     }
 )
+
+
+UNDER_WAY = SCENARIO.nodes * SCENARIO.node.gossip.max_in_flight
 
 
 def identity(state_dir: Path) -> str:
@@ -124,36 +130,68 @@ def test_faults_reach_real_nodes_and_appear_in_the_trace(tmp_path: Path) -> None
     assert any(one.startswith("n4 began with an empty model") for one in output), output
     assert shown[-1].page.startswith("http://127.0.0.1:")
     assert shown[-1].done > 0.95
-    cut, healed = (zero + at for text, at in seconds.items() if "n1, n2 | n3, n4" in text)
+    cut, healed = (zero + at for text, at in seconds.items() if SIDES in text)
     nothing_crossed_while_they_were_apart(tmp_path, cut, zero + APART[1], healed)
     as_simulated(trace, simulate(SCENARIO))
+
+
+def test_both_sides_of_a_partition_go_on_mixing(tmp_path: Path) -> None:
+    """The partition lasts until they have, since at first their calls go to the other side too."""
+
+    class HaveMixedError(Exception):
+        pass
+
+    cut = math.inf
+
+    def show(progress: Progress) -> None:
+        nonlocal cut
+        if SIDES in progress.message:
+            cut = time.time()
+        elif cut < (now := time.time()):
+            found = flows(tmp_path, *SCENARIO.names)
+            across, *sides = (answered_between(rows, cut, now) for rows in found)
+            assert across <= UNDER_WAY
+            if (
+                min(sides) > UNDER_WAY
+                and sum(sides) > cycles_between(tmp_path / "n1", cut, now) / 3
+            ):
+                raise HaveMixedError
+
+    apart = SCENARIO.model_dump(include={"name", "nodes", "task", "topology"}, exclude_unset=True)
+    apart |= {"duration": {"seconds": PATIENCE_S}, "measure": {"samples": 200}}
+    apart["faults"] = {"events": [{"at": APART[0], "partition": [["n1-n2"]]}]}
+    with pytest.raises(HaveMixedError):
+        asyncio.run(run_processes(Scenario.model_validate(apart), tmp_path, show))
 
 
 def cycles_between(state_dir: Path, begin: float, end: float) -> int:
     return sum(begin < row["wall"] < end for row in read(state_dir / JOURNAL, "cycle"))
 
 
+def flows(folder: Path, *names: str) -> tuple[list[Any], list[Any], list[Any]]:
+    """The exchanges that took effect across the partition, and within each of its sides."""
+    by_id = {identity(folder / name): name for name in names}
+    across, left, right = [], [], []
+    for name in names:
+        for row in read(folder / name / JOURNAL, "exchanged"):
+            if row["outcome"] == "flow" and row["peer"] in by_id:
+                is_same = (by_id[row["peer"]] < "n3") == (name < "n3")
+                ((left if name < "n3" else right) if is_same else across).append(row)
+    return across, left, right
+
+
+def answered_between(rows: list[Any], begin: float, end: float) -> int:
+    return sum(row["role"] == "responder" and begin < row["wall"] < end for row in rows)
+
+
 def nothing_crossed_while_they_were_apart(
     folder: Path, cut: float, due: float, healed: float
 ) -> None:
     """The partition was in force from `cut` until it was `due` to end, and gone when `healed`."""
-    names = {identity(folder / name): name for name in (*SCENARIO.names, "n4.lost-1")}
-    across, within = [], []
-    for name in names.values():
-        for row in read(folder / name / JOURNAL, "exchanged"):
-            if row["outcome"] == "flow" and row["peer"] in names:
-                is_same = (names[row["peer"]] < "n3") == (name < "n3")
-                (within if is_same else across).append(row)
-
-    def answered_while_apart(flows: list[Any]) -> int:
-        return sum(row["role"] == "responder" and cut < row["wall"] < due for row in flows)
-
-    under_way = SCENARIO.nodes * SCENARIO.node.gossip.max_in_flight
-    assert answered_while_apart(across) <= under_way
+    across, *_ = flows(folder, *SCENARIO.names, "n4.lost-1")
+    assert answered_between(across, cut, due) <= UNDER_WAY
     asked = [row for row in across if row["role"] == "initiator" and row["wall"] < due]
     assert all(row["wall"] - row["seconds"] < cut + 0.5 for row in asked)
-    cycles = cycles_between(folder / "n1", cut, due)
-    assert answered_while_apart(within) > cycles / 3, "mixing stopped within the sides"
     joined = min(row["wall"] for row in across if row["wall"] > due)
     assert cycles_between(folder / "n1", healed, joined) <= 20
 
