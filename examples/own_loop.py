@@ -26,9 +26,7 @@ def train(mine="0123456789", epochs=60, wait_for=None, **options):
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
 
     with p2pfl.join("own-loop", model, optimizer, name=f"digits-{mine}", **options) as swarm:
-        # The run lasts seconds and each device has its own digits, so it waits for one that stalls.
-        plan = swarm.epochs(epochs, loader, each_step=scheduler, wait_for=wait_for, at_least=0.8)
-        for epoch in plan:
+        for epoch in swarm.epochs(epochs, loader, each_step=scheduler, wait_for=wait_for):
             for inputs, targets in epoch:
                 optimizer.zero_grad()
                 loss = nn.functional.cross_entropy(model(inputs), targets)

@@ -193,7 +193,8 @@ class Swarm:
     def step(self, loss: Any = None) -> None:
         """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
 
-        It never waits for the network, except at the end of a run or of a lockstep's round.
+        It waits only at the end of a run or of a lockstep's round, and for a member that falls so
+        far behind that the result of `epochs` or `steps` would be partial.
 
         Args:
             loss: a number or a scalar tensor, which the page then shows, unless steps have noise.
@@ -242,7 +243,7 @@ class Swarm:
 
     @memory_errors()
     def mix(self, weights: Any, steps: int = 1, loss: Any = None) -> Any:
-        """Share what was learnt, and return the weights to go on with; never waits for the network.
+        """Share what was learnt, and return the weights to go on with; waits only as `step` does.
 
         Args:
             weights: an array, dicts, lists and tuples of arrays, or a pytree; they are not changed.

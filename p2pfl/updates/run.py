@@ -45,6 +45,7 @@ from p2pfl.updates.members.meetings import Meetings
 from p2pfl.updates.members.member import Member
 from p2pfl.updates.members.quota import Quota, quota_for
 from p2pfl.updates.members.start import first_remedies, first_replica, own_seat, starting_run
+from p2pfl.updates.members.stragglers import Stragglers
 from p2pfl.updates.replication.handoff import Cycle, Draft, ForGuests, OwnStatistics, ToNode
 from p2pfl.updates.replication.holder import BUSY_S
 from p2pfl.updates.replication.inbox import NoLock
@@ -80,6 +81,7 @@ class PlannedRun(SealedRun):
         handoff: is all that the training thread uses in a step.
         progress: that of the swarm.
         quota: limits this member's batches; None if nothing does.
+        stragglers: says whether this member has to pause for one that falls behind.
         scores: the results of the script's means.
         is_resumed: the node has been in this run before.
         saved_run: the run that its checkpoint continues, even from before a first step; else 0.
@@ -149,6 +151,7 @@ class PlannedRun(SealedRun):
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
         self.course, self.wait_s = Course(), sealing.terms.wait_s
         self.company = Company(node, member, sealing, self.course, completes=completes)
+        self.stragglers = Stragglers(self.progress, self.wait_s, node.clock())
         self.guests = Guests(node, self.handoff, bridge)
         self.meetings = Meetings(node, member, self.course, self.wait_s)
         self.scores = ScoreHistory(run, saved.provenance.score_history)
@@ -307,7 +310,7 @@ class PlannedRun(SealedRun):
 
     def describe(self) -> dict[str, Any]:
         """See `Run`."""
-        waiting = self.course.waiting or self.meetings.waiting
+        waiting = self.course.waiting or self.meetings.waiting or self.stragglers.waiting
         return self.status.describe(
             super().describe() | self.scores.describe(), self.value, waiting
         )
@@ -397,6 +400,7 @@ class PlannedRun(SealedRun):
             self.course.on_next_run()
             self._name_run_in_messages()
             self.company.begin_anew()
+            self.stragglers = Stragglers(self.progress, self.wait_s, self._node.clock())
             self.member.begin_anew(first_replica(self._node, self.handoff.common(), Saved(), None))
 
     async def _follow_last_updates(self) -> None:
@@ -434,8 +438,12 @@ class PlannedRun(SealedRun):
             self._end(found.given_up, has_given_up=True)
         course.on_wait(found.waiting)
         self.guests.observe(self.company.unplanned() if course.phase in BEFORE_END else set())
+        able = self.member.present - self.meetings.board.ahead().keys()
+        self.stragglers.observe(
+            able if course.phase is Phase.TRAINING else set(), self._node.clock()
+        )
         if course.phase is Phase.TRAINING:
-            self.company.warn_of_shortfalls()
+            self.company.warn_of_shortfalls(self.stragglers.protected)
         if course.phase in BEFORE_END:
             self._arrivals.observe()
         self._arrivals.observe_line()

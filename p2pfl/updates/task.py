@@ -86,12 +86,11 @@ class TaskTrainer(Trainer):
             raise
 
     def _until_next_step_s(self) -> float:
-        """Hold a member with a quota to the run's pace; the others may wait for its last steps."""
+        """Hold this member to its quota and its stragglers; they may wait for its last steps."""
         quota, progress = self._run.quota, self._run.progress
-        if quota is None:
-            return 0.0
-        quota.count()
-        if quota.allows(progress.value()):
+        if quota is not None:
+            quota.count()
+        if (quota is None or quota.allows(progress.value())) and not self._run.stragglers.awaited():
             return 0.0
         if progress.unsent > 0 and self._sharing.is_update_due:
             with self._dropping_divergence():

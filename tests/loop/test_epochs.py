@@ -94,7 +94,7 @@ def test_members_behind_nats_share_one_progress_through_a_host(loops):
 
 
 def test_a_long_validation_skips_epochs_but_never_the_last(loops):
-    a = Script("a", wait_for=2)
+    a = Script("a", wait_for=2, options={"wait_minutes": 0.1})  # then it goes on without b
     b = Script("b", wait_for=2, after_epoch=lambda swarm, epoch: sleep(10))
     play(loops, a, b)
     assert have_one_result(a, b, is_partial=True)

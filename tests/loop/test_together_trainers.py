@@ -218,12 +218,13 @@ def test_a_restarted_trainer_comes_to_the_next_meeting(loops, tmp_path, library,
 
 
 @pytest.mark.parametrize("library", BOTH)
-def test_a_trainer_that_decides_nothing_does_not_wait(loops, tmp_path, library):
+def test_a_trainer_that_decides_nothing_holds_no_meetings(loops, tmp_path, library):
     large, small = unlike(loops, tmp_path, library, small_s=12.0)
     large.options = small.options = {}
-    loops.together(large=partial(ends_partial, large), small=partial(ends_partial, small))
+    loops.together(large=large, small=small)
     assert large.weights == small.weights
-    assert len(small.epochs) < len(large.epochs) == EPOCHS
+    assert len(large.epochs) == len(large.scores) == EPOCHS
+    assert not set(small.scores) & set(large.scores), "they have met"
 
 
 def test_a_trainer_that_cannot_meet_is_told_so(loops, tmp_path, caplog):

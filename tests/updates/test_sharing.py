@@ -146,8 +146,8 @@ def test_a_short_sleep_loses_no_step(loops, caplog):
     assert not caplog.text
 
 
-def test_a_long_sleep_is_named_in_time_and_makes_the_run_partial(loops, caplog):
-    a, b = sleeper(loops, 1, 6)
+def test_a_sleep_beyond_the_wait_is_named_in_time_and_makes_the_run_partial(loops, caplog):
+    a, b = sleeper(loops, 1, 6.6, options={"wait_minutes": 0.01})
     assert have_one_result(a, b, is_partial=True)
     assert "at_least=0.5" in caplog.text
     for error in a.partial, b.partial:

@@ -65,6 +65,8 @@ def test_a_module_in_16_bits_takes_in_updates_between_its_own(monkeypatch):
     monkeypatch.setattr(
         "p2pfl.updates.training.sharing.SHARE", -1
     )  # no time for copies of the model
+    # b must not pause, which would send the steps that it holds back
+    monkeypatch.setattr("p2pfl.updates.members.stragglers.Stragglers.awaited", lambda _: [])
 
     def program(name):
         model, seen = torch.nn.Linear(2, 1, bias=False, dtype=torch.bfloat16), set()

@@ -95,7 +95,7 @@ class Counter:
 
     def take_batch(self) -> bool:
         """Call before the script gets a batch; False if its quota has none left."""
-        if self.lifecycle.pacing is None or self.lifecycle.has_ended:
+        if self._run.quota is None or self.lifecycle.has_ended:
             return True
         with self.lifecycle.checked():
             return self.lifecycle.pacing.take_batch()

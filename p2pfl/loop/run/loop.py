@@ -55,6 +55,7 @@ class EpochsLoop:
             if self._thread.is_running:
                 with self._own.sharing() as sharing:
                     sharing.step(steps, rate)
+                lifecycle.pacing.wait_for_stragglers()
                 self._own.prepare_next_step()
         lifecycle.news.print_progress()
         if counter.batches is not None:

@@ -100,7 +100,12 @@ class OwnSteps:
 
     def share_while_waiting(self, *, sends: bool) -> None:
         """Add what has arrived and perhaps send an update, but keep where the next step begins."""
-        with self.model.between_steps(), self.sharing() as sharing:
+        with self.model.between_steps():
+            self.share_in_step(sends=sends)
+
+    def share_in_step(self, *, sends: bool) -> None:
+        """Do the same before a step returns to the script."""
+        with self.sharing() as sharing:
             was_at_common_model = sharing.is_at_common_model
             if sends:
                 sharing.flush()

@@ -63,9 +63,7 @@ class Lifecycle:
         self.news = News(thread, run, quiet=quiet)
         self.place = Place(run.meetings.board)
         self.own = OwnSteps(model, thread, learner, run, checked, self.news.say)
-        self.pacing: Pacing | None = None
-        if run.quota is not None:
-            self.pacing = Pacing(run.quota, run, self.own, self.news, thread.node.clock)
+        self.pacing = Pacing(run, self.own, self.news, thread.node.clock)
         self.leaving = Leaving()
         self.has_last_batch = self.has_ended = self.has_late_steps = False
         self._course = run.course
@@ -155,7 +153,7 @@ class Lifecycle:
         run = self.run
         self._learner.notes = {**self._learner.notes, **self._learner.describe()}
         with self.own.without_loaded(puts_back=keeps_loaded):
-            if self.pacing is not None and not self.pacing.quota.left:
+            if run.quota is not None and not run.quota.left:
                 self.place.reach(DONE)
                 self.pacing.wait_for_end()
                 is_done = False  # the progress says so, unless the run was cut short meanwhile

@@ -11,7 +11,7 @@ side leaves, and ends nothing.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from p2pfl.core.wire.capabilities import Capability
@@ -348,8 +348,12 @@ class Company:
 
     # --- warnings --------------------------------------------------------------------------------
 
-    def warn_of_shortfalls(self) -> None:
-        """Name the members that are about to fall short, while the run can still make up for it."""
+    def warn_of_shortfalls(self, protected: Container[str]) -> None:
+        """Name the members that are about to fall short, while the run can still make up for it.
+
+        Args:
+            protected: the keys of those for whom the run would pause in time.
+        """
         progress = self._member.progress
         value, members = progress.value(), progress.work
         if value == DONE or any(one.seat.at_least for one in members.values()):
@@ -358,7 +362,7 @@ class Company:
         has_late_news = self._node.lateness.is_recovering(self._node.clock())
         for key, work in members.items():
             known_since = self._known_since.setdefault(key, value)
-            if has_late_news and key in progress.others:
+            if has_late_news or key in protected or key not in progress.others:
                 continue
             if key not in self._told and (text := in_sight(work, value, known_since)):
                 self._told.add(key)

@@ -115,10 +115,12 @@ class SwarmProgress:
 
     Attributes:
         trained: what this process has counted, whether or not an update has it yet.
+        latest_batches: those that it has counted last.
     """
 
     def __init__(self, me: str, work: Mapping[str, Work]) -> None:
         self.trained = Trained()
+        self.latest_batches = 0
         self._me = me
         self._dropped = self._published = self._update_batches = 0
         self._last_in_company: tuple[int, Mapping[str, Work]] = 0, {}
@@ -151,6 +153,7 @@ class SwarmProgress:
         if LONG * (now - own.reached - jump) > now and (now - own.reached) * own.plan > 2 * DONE:
             idle = own.reached, now
         self.trained = Trained(self.trained.batches + batches, self.value(batches), *idle)
+        self.latest_batches = batches
 
     def drop(self) -> None:
         """Take note that the batches which no update has yet are lost."""

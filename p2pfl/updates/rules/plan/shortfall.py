@@ -24,6 +24,8 @@ _IN_SIGHT = DONE // 5
 _MISSED = 10
 """Users are told of more than one in so many parts of the run. With separate classes, a pause of a
 sixth near the end has cost 16 points."""
+_UNDER_WAY = DONE // 20
+"""The others pause so early for a member, since each knows only the updates that have arrived."""
 
 
 def missed_after(last: Entry, work: Work, all_batches: int) -> int:
@@ -58,12 +60,33 @@ def _is_much(missed: int, work: Work, progress: int) -> bool:
 
 def absence(work: Work, progress: int) -> tuple[int, int] | None:
     """Return a member's absence that this progress has not made up for."""
-    for since, until in (work.reached, progress), (work.idle_from, work.idle_until):
-        is_long = LONG * (until - since) > progress and (until - since) * work.plan > 2 * DONE
-        is_most = 2 * (until - since) > progress
-        if is_long and (is_most or LONG * (progress - until) < progress):
-            return since, until
-    return None
+    spans = (work.reached, progress), (work.idle_from, work.idle_until)
+    return next((span for span in spans if _is_too_long(*span, work, progress)), None)
+
+
+def _is_too_long(since: int, until: int, work: Work, progress: int) -> bool:
+    is_long = LONG * (until - since) > progress and (until - since) * work.plan > 2 * DONE
+    is_most = 2 * (until - since) > progress
+    return is_long and (is_most or LONG * (progress - until) < progress)
+
+
+def is_lost(work: Work, progress: int) -> bool:
+    """Whether a member has been absent for so long that no rest of the run can make up for it."""
+    spans = (work.reached, progress), (work.idle_from, work.idle_until)
+    return any(_is_too_long(*span, work, DONE) for span in spans)
+
+
+def safe_until(work: Work) -> int:
+    """Return how far the run may go without a further step of this member, or it falls short.
+
+    One that is too slow leaves the first half free, and does its tenth during the second.
+    """
+    half, quarter = DONE // 2, DONE // LONG
+    long = max(quarter, 2 * DONE // work.plan)
+    by_absence = max(work.reached + long, min(work.reached + half, DONE - quarter))
+    by_batches = max(half, _LITTLE * work.batches * DONE // work.plan)
+    until = min(by_absence, by_batches)
+    return DONE if until >= DONE else until - _UNDER_WAY
 
 
 def is_little(work: Work, progress: int) -> bool:
