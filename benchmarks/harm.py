@@ -44,6 +44,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import logging
+import math
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
@@ -98,7 +99,11 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     if mode == "lines":
         return lines_runs.in_gossip(draw_line(number), seed, keys)
     if mode == "lines, by epochs":
-        return lines_runs.by_epochs(draw_line(number), seed)
+        try:
+            return lines_runs.by_epochs(draw_line(number), seed)
+        except RuntimeError as error:  # as when the line is too thin for it to end
+            print(f"script {number} has no score by epochs: {error}")
+            return {"accuracy": math.nan}
     if mode == "batchnorm":
         return with_norms(draw_norms(number), seed, keys)
     if mode == "absence":

@@ -221,23 +221,25 @@ def test_the_search_on_lines_compares_with_a_release_plain_averaging_and_epochs(
 
     def measure(_checkout, _function, number, repeat, mode, keys):
         modes.append(mode)
-        ours = {0: 80 - 9 * (repeat == 0), 1: 75, 3: 84}[number]
-        accuracy = 90 if mode != "lines" else [80, ours, 70][len(keys)]
-        costs = {"MB": 4 - len(keys) * (number - 1), "seconds": 2, "cycles": 1, "CPU s": 1}
+        ours = {0: 80 - 9 * (repeat == 0), 1: 75, 3: 84, 5: 80}[number]
+        by_epochs = math.nan if number == 5 else 90
+        accuracy = by_epochs if mode != "lines" else [80, ours, 70][len(keys)]
+        costs = {"MB": 9 - len(keys) * (number - 1), "seconds": 2, "cycles": 1, "CPU s": 1}
         return {"accuracy": accuracy, "true mean": accuracy + 1, **costs}
 
     monkeypatch.setattr(load("_shared.commit").Checkout, "call", measure)
-    line = "harm --mode lines --set gossip.part=1 --only 0 1 3"
+    line = "harm --mode lines --set gossip.part=1 --only 0 1 3 5"
     with monkeypatch.context() as patches:  # a shallow clone lacks the release
         patches.setattr("harm.checked_out", lambda _: load("_shared.commit").checked_out(None))
         few = command(f"{line} --without plain epochs --repeat-above 100")
-        assert modes == ["lines"] * 6
+        assert modes == ["lines"] * 8
         found = command(line)
     assert few["mean distance to epochs on thin lines"] is None
     assert found["mean distance to epochs on thin lines"] == (15 + 6) / 2
     assert found["worst confirmed loss against the release"] == 5
     assert found["worst confirmed loss against plain averaging"] == -5
-    assert found["mean gain over the release"] == pytest.approx((-9 - 5 + 4) / 3)
+    assert found["mean gain over the release"] == (-9 - 5 + 4 + 0) / 4
+    assert found["draws without a score by epochs"] == [5]
     assert found["mean gap from the served model to the true mean"] == 1
     assert found["draws with more bytes a second than the release"] == [0]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from statistics import fmean
 from typing import Any
@@ -29,7 +30,8 @@ def columns(ours: Figures, release: Figures, epochs: Figures | None) -> Row:
 
 def summary(rows: Sequence[Row], repeated: Sequence[Row]) -> Row:
     """Return the figures of a whole search; None for one that nothing was run for."""
-    distances = [row["below epochs"] for row in rows if row["below epochs"] is not None]
+    thin = {row["script"]: row["below epochs"] for row in rows if row["below epochs"] is not None}
+    distances = list(filter(math.isfinite, thin.values()))
     gaps = [row["true mean"] - row["defaults"] for row in rows]
 
     def worst_loss(gain: str) -> float | None:
@@ -40,6 +42,7 @@ def summary(rows: Sequence[Row], repeated: Sequence[Row]) -> Row:
         "worst confirmed loss against plain averaging": worst_loss("gain over plain"),
         "mean gain over the release": fmean(row["gain"] for row in rows),
         "mean distance to epochs on thin lines": fmean(distances) if distances else None,
+        "draws without a score by epochs": sorted(one for one in thin if math.isnan(thin[one])),
         "mean gap from the served model to the true mean": fmean(gaps),
         "draws with more bytes a second than the release": sorted(
             row["script"] for row in rows if row["MB/s / release"] > 1
