@@ -200,10 +200,6 @@ class StepController:
         self._is_cold = self._step_s is None
         self._step_s = self._stalls.smoothed(mean_s, step_s, share=0.3)
 
-    def pause(self, seconds: float, share: float = 1.0) -> float:
-        """Return the pause needed after `seconds` to reach this share of `cycle_min_s`."""
-        return max(share * self._config.cycle_min_s - seconds, 0.0)
-
 
 CHECKPOINT_BURST_S = 864.0
 """Burst allowance for checkpoint writes, in seconds of the rate: 1 % of a day."""

@@ -37,7 +37,7 @@ from p2pfl.loop.swarm import Swarm
 
 log = logging.getLogger(__name__)
 
-_DEFAULTS = {"task": "a training loop", "train": {"cycle_min_s": 0.04}}
+_DEFAULTS = {"task": "a training loop"}
 _FOR_TASKS = (*TASK_OPTIONS, "step_s", "nice")
 
 

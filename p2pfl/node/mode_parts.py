@@ -21,7 +21,8 @@ TICK_S = 0.5
 def exchange_capabilities(node: Components) -> int:
     """Return the bits that a node announces if peers may mix their models with its own."""
     hands_over: int = Capability.HANDS_OVER.value if node.calls.cues else 0
-    return hands_over | node.masses.capabilities
+    low_rank: int = 0 if node.state.filter.needs_whole else Capability.LOW_RANK.value
+    return hands_over | low_rank | node.masses.capabilities
 
 
 def background_loops(node: Components) -> dict[str, Routine]:

@@ -276,6 +276,15 @@ def describe(node: Components) -> dict[str, Any]:
     }
 
 
+_REASONS = {
+    Basis.CONFIGURED: "as configured",
+    Basis.DATA_PLAN: "data plan",
+    Basis.STEPS: "the shortest cycle",
+    Basis.PROCESSOR: "the processor's share",
+    Basis.ROUND_TRIP: "the round trip",
+}
+
+
 def _link(node: Components, peer: str) -> str:
     """How this node exchanges with a peer, and why; empty for whole models in float32."""
     if peer in node.peers.metered and node.throttle.plan is None:
@@ -283,16 +292,16 @@ def _link(node: Components, peer: str) -> str:
     link = node.state.times.known(peer)
     if link is None or link.choice is None or link.choice[:2] == ("float32", 1):
         return ""
-    codec, share, basis = link.choice
-    if basis is Basis.CONFIGURED:
-        why = "as configured"
-    elif basis is Basis.DATA_PLAN:
-        why = "data plan"
+    codec, share, basis, cycle_s = link.choice
+    if basis in _REASONS:
+        why = _REASONS[basis]
     elif basis is Basis.RATE_LIMIT and link.rate_limit < math.inf:
         why = f"limited to {size_text(link.rate_limit)}/s"
     else:
         rate = node.state.times.rate(peer)
         why = f"the link moves {size_text(rate)}/s" if rate < math.inf else "not measured yet"
+    if cycle_s:
+        return f"{codec}, every {node.state.cycle_s:.2g} s: {why}"
     return f"{codec}, {100 * share:.3g} %: {why}"
 
 

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
+from p2pfl.core.codecs import LOW_RANK, LOW_RANK_FLOW
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.generations import is_behind
@@ -36,7 +37,7 @@ from p2pfl.results.rules.sealing import Sealing
 from p2pfl.results.rules.statement import Collection, Estimate, Route
 from p2pfl.support.pages import page_out
 
-_LOW_RANK = "low-rank", "low-rank-flow"
+_LOW_RANK = LOW_RANK, LOW_RANK_FLOW
 _RECENT_AGE = 0.5
 """A flow or an estimate is outdated if it is from before this share of the model's steps."""
 _SILENT_S = 120.0

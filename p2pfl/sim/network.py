@@ -467,7 +467,7 @@ class Network:
         if type(body) is not Exchange:
             return packet
         sent = body.payload
-        mine = Encoded(sent.codec, sent.size, sent.data.copy(), sent.part)
+        mine = Encoded(sent.codec, sent.size, sent.data.copy(), sent.part, sent.shapes)
         return replaced(packet, "body", replaced(body, "payload", mine))
 
 

@@ -1,7 +1,7 @@
 """The CPU time that gossip takes besides the steps, as a simulated node is charged for it.
 
-The costs are those of real nodes in a closed swarm; `benchmarks/engines.py costs` compares the two.
-A node's `Pace` times only some of that work, and gets the same part here. The learner loses all of
+A node's `Pace` times only some of that work (`core/links/costs.py`), and gets the same part here.
+The learner loses all of
 it, as on a device with one core: the next steps begin later. Messages are not delayed.
 
 Runs by epochs and lockstep are not charged.
@@ -9,42 +9,19 @@ Runs by epochs and lockstep are not charged.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
-from p2pfl.core.codecs import NEAR, TERNARY, Encoded
+from p2pfl.core.codecs import Encoded
+from p2pfl.core.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
 from p2pfl.node import Node
 from p2pfl.node.gossip_mode import GossipMode
 
-
-class Cost(NamedTuple):
-    """CPU seconds: a fixed part, one for each value of a payload, and one for each weight."""
-
-    fixed_s: float = 0.0
-    value_s: float = 0.0
-    weight_s: float = 0.0
-
-
-_UPDATE = Cost(0.3e-3, weight_s=4.4e-9)
 _HAND_OVER = Cost(0.75e-3, weight_s=1.8e-9)
 """Only a loop times this; to a task it seems a part of its steps."""
 _REST_OF_CYCLE = Cost(5.2e-3, weight_s=4.2e-9)
 """Not timed: the roll call, copies of the model, the journal, and changes of thread."""
-LEAST_CYCLE_S = _UPDATE.fixed_s + _HAND_OVER.fixed_s + _REST_OF_CYCLE.fixed_s
+LEAST_CYCLE_S = UPDATE.fixed_s + _HAND_OVER.fixed_s + _REST_OF_CYCLE.fixed_s
 
-_REQUEST_S, _ANSWER_S = 4.3e-3, 0.7e-3
 _REST_OF_ANSWER_S = 1.7e-3
 """Not timed: all before the mixing begins, such as HTTP and the check of a signature."""
-_CODECS = {
-    "float32": Cost(value_s=14.5e-9),
-    "float16": Cost(value_s=65e-9),
-    "int8": Cost(value_s=13e-9),
-    NEAR: Cost(1e-3, value_s=36e-9),
-    TERNARY: Cost(1e-3, value_s=36e-9),
-}
-"""What one end of an exchange adds to those, by the codec that it sends. A user's costs as int8.
-A codec whose flow moves the whole model, whatever its payload, has a `weight_s`."""
-_FLOW = Cost(0.27e-3, value_s=1.2e-9)
-"""For taking a flow into a learner with cues."""
 
 
 class Overhead:
@@ -65,7 +42,7 @@ class Overhead:
         self._weights = weights = node.layout.size
         update_s, hand_over_s, rest_s = (
             factor * (cost.fixed_s + cost.weight_s * weights)
-            for cost in (_UPDATE, _HAND_OVER, _REST_OF_CYCLE)
+            for cost in (UPDATE, _HAND_OVER, _REST_OF_CYCLE)
         )
         self._cycle_s = update_s + hand_over_s + rest_s
         self._timed_of_cycle_s = update_s + hand_over_s * node.learner.is_loop
@@ -83,12 +60,12 @@ class Overhead:
         node = self._node
         if type(node.mode) is not GossipMode:
             return
-        cost = _CODECS.get(sent.codec, _CODECS["int8"])
-        timed_s = _REQUEST_S if is_request else _ANSWER_S
+        cost = CODECS.get(sent.codec, CODECS["int8"])  # a user's codec is not known
+        timed_s = REQUEST_S if is_request else ANSWER_S
         timed_s += cost.fixed_s + cost.value_s * sent.size + cost.weight_s * self._weights
         if node.state.cues is not None:
             moved = self._weights if cost.weight_s else sent.size
-            timed_s += _FLOW.fixed_s + _FLOW.value_s * moved
+            timed_s += FLOW.fixed_s + FLOW.value_s * moved
         timed_s *= self._factor
         node.pace.work.seconds += timed_s
         self._timed_s += timed_s

@@ -65,12 +65,17 @@ class Codec:
 
 @frozen
 class Encoded:
-    """A vector of `size` values, encoded with `codec`: a whole model, or this `part` of one."""
+    """A vector of `size` values, encoded with `codec`: a whole model, or this `part` of one.
+
+    Attributes:
+        shapes: of a low-rank request, whose `size` is in bytes; see `low_rank/shapes.py`.
+    """
 
     codec: str
     size: int
     data: Bytes
     part: bytes = b""
+    shapes: bytes = b""
 
     @property
     def nbytes(self) -> int:
@@ -216,7 +221,11 @@ RELATIVE = {
 BYTES = "bytes"
 """A part of an update or a model of a lockstep, which is checked once it is whole."""
 
-_INTERNAL = {**RELATIVE, BYTES: Codec(1, 1, _needs_model, _needs_model, lambda _: True)}
+LOW_RANK, LOW_RANK_FLOW = "low-rank", "low-rank-flow"
+"""The request and the reply of `core/low_rank`, which are checked once they are whole."""
+
+_OPAQUE = Codec(1, 1, _needs_model, _needs_model, lambda _: True)
+_INTERNAL = {**RELATIVE, **dict.fromkeys((LOW_RANK, LOW_RANK_FLOW, BYTES), _OPAQUE)}
 
 
 def codec_of(name: str) -> Codec:

@@ -4,6 +4,8 @@ A cycle's *cost* is the CPU time of all that is no step: handing the update over
 exchanges, whoever began them. A node trains for so long that this is `SHARE` of the cycle. A peer's
 call may end a cycle from its middle on, so no node spends more than twice that share.
 
+Where small exchanges let it meet peers more often, the links choose the cycle (`links/budget.py`).
+
 Keys of `[train]` and `[gossip]` that the user has set take precedence.
 """
 
@@ -14,6 +16,7 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from statistics import median_low
+from typing import NamedTuple
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.cycle.cues import Cues, LoopPlan
@@ -21,6 +24,7 @@ from p2pfl.core.durations import Stopwatch
 from p2pfl.core.limits import StepController
 
 SHARE = 0.2
+_LOOP_MIN_S = 0.04
 _CALLABLE_FROM = 0.5
 """Of two cycles that overlap, one then always ends in the second half of the other."""
 _AFTER_CALL = 1.25
@@ -32,6 +36,13 @@ _FREE_ANSWERS = 2.0
 """So many models a cycle are mixed whatever they cost; the next cycle is longer for it."""
 _KEPT = 3
 """The median of so many measurements counts, so that one stall or fresh memory decides nothing."""
+
+
+class Bounds(NamedTuple):
+    """The shortest cycle that a node may have, and the one that it has with whole models."""
+
+    least_s: float
+    usual_s: float
 
 
 class Pace:
@@ -46,6 +57,8 @@ class Pace:
         work: runs while the node adds an update or exchanges.
         step_s: the mean of the latest cycle.
         line_s: the shortest cycle whose update the line carries.
+        often_s: the cycle that the budget has chosen for small exchanges; else 0.
+        floor_s: the shortest cycle without those.
     """
 
     def __init__(
@@ -57,13 +70,19 @@ class Pace:
         cpu_clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.work = Stopwatch(cpu_clock)
-        self.step_s = self.line_s = 0.0
+        self.step_s = self.line_s = self.often_s = 0.0
         self._train = train = config.train
         self._cues = cues
         # without cues, nothing but its count of steps would end a cycle
         self._is_loop = is_loop = is_loop and cues is not None
         is_auto = train.is_auto("cycle_target_s")
-        self._usual_s = train.cycle_min_s if is_loop and is_auto else train.cycle_target_s
+        is_quick = is_loop and train.is_auto("cycle_min_s")
+        self.floor_s = self._least_s = _LOOP_MIN_S if is_quick else train.cycle_min_s
+        self._usual_s = self.floor_s if is_loop and is_auto else train.cycle_target_s
+        # a run of so many cycles would get fewer steps from shorter ones
+        self._is_free = is_auto and train.is_auto("cycle_min_s") and config.stop.cycles is None
+        # a peer admits only so many requests, and a probe may precede each exchange
+        self._shortest_s = 2 / config.limits.requests_per_peer_per_s
         self._steps_max = sys.maxsize if is_loop and train.is_auto("steps_max") else train.steps_max
         self._controller = StepController(train)
         self._costs = deque([0.0], _KEPT)
@@ -78,18 +97,25 @@ class Pace:
         """Plan a cycle, and return K; for a loop that is only a limit."""
         train, cost_s = self._train, median_low(self._costs)
         training_s, by_line_s, alone_s = self._usual_s, 0.0, self._usual_s
+        self._least_s, steps_max = self.floor_s, self._steps_max
+        if self.often_s and self._is_free:
+            self._least_s = min(self.floor_s, max(self.often_s, cost_s / SHARE))
+            training_s = max(self.often_s - cost_s, 0.0)
+            if not self._is_loop and train.is_auto("steps_max"):  # as many steps a second
+                steps_max = max(round(steps_max * self._least_s / self.floor_s), 1)
         if train.is_auto("cycle_target_s"):
             training_s = max(training_s, cost_s / SHARE - cost_s)
             idle_s = min(cost_s / _IDLE_SHARE, _IDLE_MAX_S)
             by_line_s, alone_s = min(self.line_s, idle_s), max(idle_s, _IDLE_MIN_S)
-        steps_s = min(max(training_s, self.step_s), self._steps_max * self.step_s)
-        self._began, self._planned_s = now, max(steps_s + cost_s, train.cycle_min_s)
+        steps_s = min(max(training_s, self.step_s), steps_max * self.step_s)
+        self._began, self._planned_s = now, max(steps_s + cost_s, self._least_s)
         training_s = max(training_s, by_line_s) * (_AFTER_CALL if was_called else 1)
         if not self._is_loop:
             self._controller.target_s = training_s
-            return self._controller.steps
+            return min(self._controller.steps, steps_max)
         if self._cues is not None:
-            self._cues.plan = LoopPlan(train.cycle_min_s, training_s, alone_s)
+            least_s = min(self._least_s, training_s) if self._is_free else self._least_s
+            self._cues.plan = LoopPlan(least_s, training_s, alone_s)
         return self._steps_max
 
     def end_cycle(self, steps: int, seconds: float, queued_s: float = 0.0) -> None:
@@ -109,9 +135,16 @@ class Pace:
         self._spent_before += spent_s
         self._answered = 0.0
 
+    @property
+    def bounds(self) -> Bounds:
+        """For the budget; a cycle that the user has set is never shortened."""
+        usual_s = max(self._usual_s, self.floor_s, self.step_s)
+        least_s = max(self._shortest_s, self.step_s) if self._is_free else usual_s
+        return Bounds(least_s, usual_s)
+
     def pause_s(self, seconds: float) -> float:
         """Return the wait after a cycle of this length, for `train.cycle_min_s`."""
-        return 0.0 if self._is_loop else self._controller.pause(seconds)
+        return 0.0 if self._is_loop else max(self._least_s - seconds, 0.0)
 
     @property
     def _spent_s(self) -> float:
@@ -134,7 +167,7 @@ class Pace:
 
     def affords_another(self) -> bool:
         """Whether a further exchange fits into a cycle that the budget need not lengthen."""
-        shortest_s = max(self._usual_s, self._train.cycle_min_s, self.step_s)
+        shortest_s = max(self._usual_s, self.floor_s, self.step_s)
         # its peers do likewise, so the node will also answer one more
         cost_s = median_low(self._costs) + 2 * self._spent_s
         return cost_s <= SHARE * self._processor_share * shortest_s

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
+from p2pfl.core.exchange.low_rank_flows import Asked
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import covers_most
 from p2pfl.core.wire.messages import Cancelled, CaughtUp, Flow, payload_of
@@ -42,6 +43,7 @@ class OpenExchange:
         is_settling: a flow is being subtracted, so a duplicate reply must be ignored.
         carried: the share of its weight that takes effect in its codec.
         sent: a copy of the values, while it is in flight on a link that is slower than a cycle.
+        asked: the bases of a low-rank request.
     """
 
     peer: str
@@ -62,6 +64,7 @@ class OpenExchange:
     carried: float = 1.0
     sent: Vector | None = field(default=None, compare=False)
     age: int = 0
+    asked: Asked | None = field(default=None, compare=False)
 
 
 class OpenExchanges:

@@ -12,12 +12,12 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from p2pfl.core.codecs import NEAR, codec_of
+from p2pfl.core.codecs import LOW_RANK, NEAR, codec_of
 from p2pfl.core.limits import smoothed
 
 _ENCODE_S = {"int8": 8e-9, NEAR: 16e-9}
 """Per value of a request, on the idle core for which `links.choose` has its thresholds."""
-_WORK_S = {"float32": 2e-9, "float16": 8e-9, "int8": 10e-9, NEAR: 80e-9}
+_WORK_S = {"float32": 2e-9, "float16": 8e-9, "int8": 10e-9, NEAR: 80e-9, LOW_RANK: 8e-9}
 """Per value, for one end of an exchange on that core."""
 _WAKE_UPS = 6
 """Of one end in an exchange, besides one for each chunk."""

@@ -10,9 +10,11 @@ import math
 
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import AUTO, NEAR, Encoded, round_trip_nbytes, standalone
+from p2pfl.core.cycle.pace import Bounds
 from p2pfl.core.lateness import is_due_to_stalls
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.links import links
+from p2pfl.core.links.budget import Budget
 from p2pfl.core.links.cpu_load import IDLE, LoadMeter
 from p2pfl.core.links.links import Basis, Choice, PeerTimes
 from p2pfl.core.links.repeats import Repeats
@@ -40,6 +42,8 @@ _TRIAL_BYTES, _TRIAL_GROWTH, _TRIAL_S = 1 << 14, 3, 0.05
 than so long. A swarm that began with `links.FIRST_BYTES` would jam slow lines for seconds."""
 _NEAR_S = 0.5
 """The time that an exchange may take if it then carries the whole model, and not a part."""
+_MEASURABLE_S = 0.01
+"""A shorter transfer says little of its link."""
 _HEADROOM = 2
 """So many transfers in a row must show that a link is the limit, where it was not before."""
 
@@ -75,6 +79,7 @@ class LinkPolicy:
         self._is_robust = is_robust
         self._wants_whole: dict[str, None] = {}
         self._latest_budget: float = links.FIRST_BYTES
+        self._latest_rate = 0.0
         self._partial_exchanges = 0
         self._trusted_for = 0
         self._initiated_at = -math.inf
@@ -142,6 +147,28 @@ class LinkPolicy:
         if self.needs_whole(peer):
             return Choice(standalone(codec), 1.0, basis)
         return Choice(codec, min(share, self._config.part), basis)
+
+    def budgeted(self, peer: str, budget: Budget, bounds: Bounds) -> Choice | None:
+        """Return the budget's choice for an exchange that begins; None leaves it to `commit`."""
+        if self.needs_whole(peer):
+            return None
+        link = self._times.of(peer)
+        rate = link.rate_limit if link.headroom else self._times.rate(peer)
+        if link.rates:
+            self._latest_rate = rate
+        else:
+            rate = min(rate, self._latest_rate)
+        choice = budget.choose(rate, link.latency_s, bounds)
+        if choice and choice.basis is Basis.LINK_RATE and rate == link.rate_limit:
+            choice = choice._replace(basis=Basis.RATE_LIMIT)
+        link.choice = choice or link.choice
+        return choice
+
+    def may_carry_more(self, peer: str, choice: Choice) -> bool:
+        """Whether the budget's exchanges leave a link idle, or are too short to tell its rate."""
+        if choice.basis is Basis.LINK_RATE:
+            return not self._times.of(peer).is_measured
+        return choice.basis is not Basis.RATE_LIMIT
 
     def commit(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
         """As `choose`, for an exchange that begins: unmeasured links inherit its budget."""
@@ -222,6 +249,23 @@ class LinkPolicy:
             self._on_transfer(peer, link, sent, nbytes, seconds)
         elif self._is_untried:
             self._grow_trial()
+
+    def on_budgeted(self, peer: str, nbytes: int, seconds: float, stalled_s: float) -> None:
+        """As `on_payload`, for an exchange that the budget chose.
+
+        It may be so short that the latency or the processors explain its time. Then it shows only
+        that the link can do at least so much.
+        """
+        link = self._times.of(peer)
+        link.whole.on_reply(seconds)
+        link.timed_out, self._is_untried = None, False
+        cpu_s = self._cpu_s(link, link.choice.codec if link.choice else NEAR, self._size)
+        explained_s = max(_CPU_MARGIN * cpu_s, 2 * link.latency_s, _MEASURABLE_S)
+        link.is_measured = seconds > explained_s and not is_due_to_stalls(seconds, stalled_s)
+        if link.is_measured or nbytes > seconds * (link.rate if link.rates else self._latest_rate):
+            self._times.on_transfer(peer, nbytes, seconds)
+            self._latest_rate = self._times.rate(peer)
+            link.headroom = max(link.headroom - 1, 0)
 
     def on_timeout(self, peer: str, sent: Encoded, seconds: float, stalled_s: float = 0.0) -> None:
         """An exchange timed out, which lowers the link's rate unless it is a mere loss.

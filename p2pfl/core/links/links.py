@@ -43,14 +43,22 @@ class Basis(Enum):
     DATA_PLAN = auto()
     RATE_LIMIT = auto()
     LINK_RATE = auto()
+    ROUND_TRIP = auto()
+    PROCESSOR = auto()
+    STEPS = auto()
 
 
 class Choice(NamedTuple):
-    """How to exchange with a peer, and why; the share of the model is from 0 to 1."""
+    """How to exchange with a peer, and why; the share of the model is from 0 to 1.
+
+    Attributes:
+        cycle_s: the time between such exchanges, if the budget has chosen it (`budget.py`).
+    """
 
     codec: str
     share: float
     basis: Basis
+    cycle_s: float = 0.0
 
 
 def choose(size: int, budget_bytes: float, rate_bytes_per_s: float) -> tuple[str, float]:
@@ -139,6 +147,7 @@ class PeerRtt:
         headroom: above 0 while the link has not held up uncompressed transfers.
         stalls, is_recovering: of the peer, as of its latest packet; see `core/lateness.py`.
         timed_out: is kept in case the peer turns out to have been stalled.
+        is_measured: the line explains the time of the latest exchange that the budget chose.
     """
 
     small: RttEstimator = field(default_factory=RttEstimator)
@@ -154,6 +163,7 @@ class PeerRtt:
     stalls: tuple[Stall, ...] = ()
     is_recovering: bool = False
     timed_out: _TimedOut | None = None
+    is_measured: bool = False
 
     @property
     def rate(self) -> float:

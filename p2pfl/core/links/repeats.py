@@ -51,6 +51,10 @@ class Repeats:
         units = units_of(self._size, part)
         self._closed[units] = np.maximum(self._closed[units], closed)
 
+    def forget_flows(self) -> None:
+        """A flow of another kind has changed the model, so nothing is known to be equal."""
+        self._latest_flow = None
+
     def watchers(self, part: bytes, weight: float) -> list[FlowWatcher]:
         """Return what measures each unit of a sample by its flow; nothing for another part."""
         if not part or part != self._sample or weight <= 0:

@@ -69,6 +69,8 @@ class Capability(IntFlag):
     """Reads the extension `experiment`; announced by nodes, but not by commands."""
     DENIALS = 1 << 26
     """Reads the extension `denied`; announced where `RETIREMENTS` is."""
+    LOW_RANK = 1 << 27
+    """Answers an exchange of low rank; announced by a node that mixes, but not in robust mode."""
     MEAN = 1 << 12
     """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 
@@ -82,6 +84,7 @@ _OF_SOME = (
     Capability.TRAINERS
     | Capability.TRAINERS_OF_RUN
     | Capability.HANDS_OVER
+    | Capability.LOW_RANK
     | Capability.MASSES
     | Capability.MASS_BY_ROWS
     | Capability.MEAN

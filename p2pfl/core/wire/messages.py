@@ -73,6 +73,7 @@ BLOB_PART_BYTES_MAX = 1 << 22
 UPDATES_BYTES_MAX = 1 << 25
 """Of one message of a run by epochs."""
 BITMAP = packed(UNITS_MAX // 8)
+SHAPES = packed(1 << 14)
 
 Count: TypeAlias = Annotated[int, count]
 Age: TypeAlias = Annotated[int, count_to(53)]

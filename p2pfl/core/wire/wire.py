@@ -27,7 +27,16 @@ from typing import Any, TypeAlias, get_args
 import msgpack
 import numpy as np
 
-from p2pfl.core.codecs import BYTES, NEAR, TERNARY, Bytes, Encoded, codec_of
+from p2pfl.core.codecs import (
+    BYTES,
+    LOW_RANK,
+    LOW_RANK_FLOW,
+    NEAR,
+    TERNARY,
+    Bytes,
+    Encoded,
+    codec_of,
+)
 from p2pfl.core.wire.fields import (
     brief_repr,
     checks_of,
@@ -42,6 +51,7 @@ from p2pfl.core.wire.messages import (
     BITMAP,
     BLOB_PART_BYTES_MAX,
     COPY_VALUES_MAX,
+    SHAPES,
     STATUS_BYTES_MAX,
     UPDATES_BYTES_MAX,
     Body,
@@ -174,6 +184,7 @@ def header(packet: Packet) -> bytes:
     """Serialise the length-prefixed header."""
     kind = type(packet.body)
     payload = payload_of(packet.body)
+    part = payload and (payload.part or payload.shapes)
     *fields, rumours, digests, revocations = _FIELDS[Packet](packet)
     head: tuple[Any, ...] = (
         VERSION,
@@ -185,7 +196,7 @@ def header(packet: Packet) -> bytes:
             revocations and [*map(_FIELDS[Revocation], revocations)],
         ),
         _FIELDS[kind](packet.body),
-        payload and (payload.codec, payload.size, payload.part)[: 3 if payload.part else 2],
+        payload and (payload.codec, payload.size, part)[: 3 if part else 2],
     )
     statuses = [*map(_FIELDS[NodeStatus], packet.statuses)]
     if packet.capabilities:
@@ -335,6 +346,11 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
         if shape[0] != BYTES or not 0 < size <= most:
             raise WireError(f"payload is {brief_repr(shape)}, expected 1 to {most} {BYTES}")
         return Encoded(BYTES, size, np.empty(0, np.uint8))
+    if (kind, shape[0]) in (("exchange", LOW_RANK), ("flow", LOW_RANK_FLOW)):
+        size, shapes = count("size", shape[1]), SHAPES("shapes", shape[2]) if shape[2:] else b""
+        if not 0 < size <= MAX_PAYLOAD_VALUES:
+            raise WireError(f"size is {size}, expected 1 to {MAX_PAYLOAD_VALUES}")
+        return Encoded(shape[0], size, np.empty(0, np.uint8), shapes=shapes)
     is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
     codec = shape[0] if is_relative else codec_name("codec", shape[0])
     size, part = count("size", shape[1]), BITMAP("part", shape[2]) if shape[2:] else b""

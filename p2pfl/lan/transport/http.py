@@ -33,7 +33,7 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core.codecs import TERNARY, Bytes
+from p2pfl.core.codecs import LOW_RANK_FLOW, TERNARY, Bytes
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Ack, Flow, Packet, Probe, Pull, ShareUpdates, unreachable_reply
@@ -476,7 +476,7 @@ class _Handlers:
                 if (
                     reply.mixing is None
                     or not isinstance(flow, Flow)
-                    or flow.payload.codec == TERNARY
+                    or flow.payload.codec in (TERNARY, LOW_RANK_FLOW)
                 ):
                     await incoming.all()  # only a flow's buffer is accounted for after this block
             uses_tls = self._transport.authenticates

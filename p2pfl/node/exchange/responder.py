@@ -426,7 +426,7 @@ class Responder:
                 peer, "responder", mixed, received=request, sent=reply, seconds=seconds
             )
 
-        self.pace.on_answer(payload.size / self.layout.size)
+        self.pace.on_answer(1.0 if payload.shapes else payload.size / self.layout.size)
         self.pace.work.start()
         mixing.check_chunk, mixing.on_done = check_chunk, on_done
 

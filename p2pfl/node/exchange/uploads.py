@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
-from p2pfl.core.codecs import NEAR
+from p2pfl.core.codecs import LOW_RANK, NEAR
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.limits import put_bounded
@@ -68,7 +68,7 @@ class Uploads:
             if is_far_behind and not state.catching_up.is_fetching:
                 self.on_far_behind()
             return None
-        is_part = bool(request.payload.part) or request.payload.codec == NEAR
+        is_part = bool(request.payload.part) or request.payload.codec in (NEAR, LOW_RANK)
         if is_far_behind and is_part and (is_blank or request.age >= DOWNLOAD_FROM_AGE):
             return Refused(Reason.PARTIAL, "this node is far behind and needs the whole model")
         return Busy(_NO_MODEL_RETRY_S) if is_blank and not is_far_behind else None

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import Bytes, largest_nbytes
+from p2pfl.core.codecs import LOW_RANK_FLOW, Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED, Outcome
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import pack_ratio
@@ -592,6 +592,8 @@ class Rpc:
             return None if payload.size <= request.count else Reason.SHAPE
         if isinstance(request, CopyModel):
             return None if payload.size == request.count else Reason.SHAPE
+        if payload.codec == LOW_RANK_FLOW:
+            return None  # its size is compared with its open exchange
         size, part = self.layout.size, payload.part
         # a flow's part is compared with its open exchange
         is_asked = isinstance(reply, Flow) or part == getattr(request, "part", b"")

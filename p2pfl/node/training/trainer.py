@@ -133,7 +133,7 @@ class Trainer:
             from p2pfl.node.training.privacy import Spending, study_hours
 
             hours = study_hours(self.config.stop.minutes) if self.config.study else None
-            self.spending = Spending(self.learner.budget, self.config.train.cycle_min_s, hours)
+            self.spending = Spending(self.learner.budget, self.pace.floor_s, hours)
 
     async def train(self) -> None:
         """Run training cycles and periodic evaluations.
@@ -319,7 +319,7 @@ class Trainer:
 
     async def _idle(self, wait_s: float, between: BetweenCycles) -> None:
         """Mix without training, the more rarely the longer that has lasted."""
-        least_s = max(self.config.train.cycle_min_s, _IDLE_MIN_S)
+        least_s = max(self.pace.floor_s, _IDLE_MIN_S)
         pause_s = max(min((self.clock() - self.progress.last_cycle_at) / 2, _IDLE_MAX_S), least_s)
         pause_s *= self.rng.uniform(0.5, 1.5)  # nodes in lockstep would find each other busy
         while self._must_keep_up and self.is_halted() and pause_s > _WAKE_S:

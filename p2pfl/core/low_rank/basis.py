@@ -1,0 +1,120 @@
+"""A basis for each matrix of a model: its four-bit codes, and the model's products with it.
+
+A *factor* has one row for each direction: (rank, long) for a basis, and (rank, short) for a
+matrix's part of the projection. All work on a whole model yields between chunks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from p2pfl.core.codecs import Bytes
+from p2pfl.core.low_rank.shapes import Shapes
+from p2pfl.core.parameters import CHUNK, Vector
+from p2pfl.core.update.base import Delta
+
+_LARGEST_CODE, _ZERO = 7, 8
+"""Zero is exact, since most rows of an embedding have no update."""
+_RIDGE = 0.5
+"""Beside squared codes, whose sum is at least 49 in each direction of an honest basis."""
+
+
+def orthonormalised(directions: NDArray[Any], ridge: float) -> Vector:
+    """Return Gram-Schmidt's basis of (rank, n) directions, by a Cholesky factorisation.
+
+    The ridge shrinks a direction that the earlier ones nearly span, in place of blowing up its
+    rounding. So whatever the directions, projecting on the result never lengthens a vector.
+    """
+    wide = directions.astype(np.float64)
+    gram = wide @ wide.T
+    gram.flat[:: len(gram) + 1] += ridge + 1e-13 * gram.trace()
+    basis: Vector = (np.linalg.inv(np.linalg.cholesky(gram)) @ wide).astype(np.float32)
+    return basis
+
+
+def encode(bases: Sequence[Vector], out: Bytes) -> None:
+    """Write the codes of (rank, long) bases; a direction's length is not kept."""
+    codes, done = np.full(2 * out.size, _ZERO, np.uint8), 0
+    for basis in bases:
+        scaled = basis * (_LARGEST_CODE / (np.abs(basis).max(axis=1, keepdims=True) + 1e-30))
+        scaled += _ZERO + 0.5
+        codes[done : done + basis.size] = scaled.ravel()
+        done += basis.size
+    np.bitwise_or(codes[: out.size], codes[out.size :] << 4, out=out)
+
+
+def decoded(shapes: Shapes, data: Bytes) -> Generator[None, None, list[Vector]]:
+    """Return the orthonormal bases of these codes. Any bytes give bases that are safe to use."""
+    codes = np.concatenate([data & 15, data >> 4]).view(np.int8) - np.int8(_ZERO)
+    bases, done, yielded_at = [], 0, 0
+    for matrix in shapes.matrices:
+        if done - yielded_at > CHUNK // 4:
+            yielded_at = done
+            yield
+        own = codes[done : done + shapes.rank * matrix.sides[1]]
+        bases.append(orthonormalised(own.reshape(shapes.rank, -1), _RIDGE))
+        done += own.size
+    return bases
+
+
+def factors_in(shapes: Shapes, projection: Vector) -> list[Vector]:
+    """Return a view of each matrix's part of a projection, (rank, short)."""
+    return [projection[at].reshape(shapes.rank, -1) for at in shapes.places]
+
+
+def projected(shapes: Shapes, bases: Sequence[Vector], x: Delta) -> Generator[None, None, Vector]:
+    """Return the projection of a model or an update, (shapes.values,)."""
+    projection = np.zeros(shapes.values, np.float32)
+    yield from multiply(shapes, x, bases, factors_in(shapes, projection), others=projection)
+    return projection
+
+
+def multiply(
+    shapes: Shapes,
+    x: Delta,
+    factors: Sequence[Vector],
+    products: Sequence[Vector],
+    others: Vector | None = None,
+) -> Iterator[None]:
+    """Add each matrix of x times its factor to its product.
+
+    Args:
+        others: if given, the factors are bases, and this projection gets the values that are in no
+            matrix. Otherwise the factors lie along the shorter sides.
+    """
+    for at, pieces in shapes.chunks:
+        if at.start:
+            yield
+        values = x[at]
+        with np.errstate(over="ignore", invalid="ignore"):
+            for number, rows, inside in pieces:
+                if number is None:
+                    if others is not None:
+                        others[rows] = values[inside]
+                    continue
+                matrix, product = shapes.matrices[number], products[number]
+                block = values[inside].reshape(-1, matrix.columns)
+                if matrix.is_tall == (others is not None):
+                    product += factors[number][:, rows] @ block
+                else:
+                    product[:, rows] += factors[number] @ block.T
+
+
+def lifted(shapes: Shapes, bases: Sequence[Vector], flow: Vector) -> Iterator[tuple[slice, Vector]]:
+    """Yield the chunks of the model's move whose projection is `flow`, with their places."""
+    factors = factors_in(shapes, flow)
+    for at, pieces in shapes.chunks:
+        move = np.empty(at.stop - at.start, np.float32)
+        for number, rows, inside in pieces:
+            if number is None:
+                move[inside] = flow[rows]
+                continue
+            left, right = factors[number], bases[number]
+            if shapes.matrices[number].is_tall:
+                left, right = right, left
+            np.matmul(left[:, rows].T, right, out=move[inside].reshape(-1, right.shape[1]))
+        yield at, move

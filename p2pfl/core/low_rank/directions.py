@@ -1,0 +1,82 @@
+"""Finds the directions in which a node's latest update has moved each matrix most.
+
+That takes one power iteration, started from the previous directions (Vogels, Karimireddy, Jaggi:
+PowerSGD, NeurIPS 2019, arXiv:1905.13727). It reads the update while that is handed over, so the
+update need not be kept. With privacy, the node sees only the noised update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import numpy as np
+
+from p2pfl.core.codecs import near
+from p2pfl.core.low_rank import basis
+from p2pfl.core.low_rank.shapes import Shapes
+from p2pfl.core.parameters import CHUNK, Vector
+from p2pfl.core.update.base import Delta
+
+_UNWANTED_MAX = 8
+"""After so many updates without a low-rank exchange, following them is not worth its time."""
+_KEPT = np.float32(1e-5)
+"""The share of the previous directions, which stay where an update has a lower rank."""
+
+
+class Directions:
+    """The bases of one node for one division of its model.
+
+    Attributes:
+        bases: orthonormal, (rank, long) for each matrix. The list is replaced, and never changed.
+        is_current: whether they are those of the latest update.
+        ranges: of the near codec, for the projection; None before the first.
+    """
+
+    def __init__(self, shapes: Shapes, rng: np.random.Generator) -> None:
+        self.shapes = shapes
+        self.bases: list[Vector] = []
+        self.ranges: near.Ranges | None = None
+        self._rng = rng
+        self._unwanted = 0
+        self.is_current = False
+
+    def on_wanted(self) -> None:
+        """The budget has chosen low rank."""
+        self._unwanted = 0
+
+    def follow(self, delta: Delta) -> Iterator[None]:
+        """Turn the bases towards an update, (d,) float32."""
+        self._unwanted += 1
+        if self._unwanted > _UNWANTED_MAX:
+            self.is_current = False
+            return
+        shapes = self.shapes
+        before = self.bases or [
+            self._rng.standard_normal((shapes.rank, one.sides[1]), np.float32)
+            for one in shapes.matrices
+        ]
+        projection = yield from basis.projected(shapes, before, delta)
+        factors = basis.factors_in(shapes, projection)
+        for factor in factors:  # or the squares of small updates would underflow
+            _normalise(factor)
+        products = [np.zeros_like(one) for one in before]
+        yield from basis.multiply(shapes, delta, factors, products)
+        bases, worked = [], 0
+        for product, earlier in zip(products, before, strict=True):
+            if worked > CHUNK // 4:
+                worked = 0
+                yield
+            _normalise(product)
+            product += _KEPT * earlier
+            bases.append(basis.orthonormalised(product, 1e-30))
+            worked += product.size
+        self.bases, self.is_current = bases, True
+
+
+def _normalise(values: Vector) -> None:
+    """Scale values in place so that the largest is 1; clear them if they have no such scale."""
+    largest = np.abs(values).max()
+    if 1e-30 < largest < np.inf:
+        values /= largest
+    else:
+        values[:] = 0

@@ -1,0 +1,177 @@
+"""How a low-rank exchange divides a model into matrices, and where each stands in its payloads.
+
+A request describes that itself, since a relay does not know the model's arrays.
+
+    request   the bases | the projection, as blocks of the near codec | statistics, float32
+    reply     the flow, as ternary blocks | the statistics' flow, bfloat16
+
+The *projection* has, in the model's order, each matrix times its basis, and all other trained
+values as they are. Running statistics stay out of it: a block spreads its error over all its
+values, so large statistics would drown the small ones.
+"""
+
+from __future__ import annotations
+
+import struct
+from functools import lru_cache
+from typing import NamedTuple
+
+from p2pfl.core.codecs import NEAR, TERNARY, codec_of, round_trip_nbytes
+from p2pfl.core.parameters import CHUNK, Layout
+from p2pfl.core.parameters.parts import BLOCK
+from p2pfl.errors import WireError
+
+RANK_MAX = 64
+MATRICES_MAX = 512
+"""Of a model with more, only the largest are projected."""
+_HEAD = struct.Struct("<BQ")
+"""The rank, and the number of running statistics."""
+_MATRIX = struct.Struct("<QII")
+_NEAR_BYTES = round_trip_nbytes(NEAR, BLOCK) / BLOCK
+
+
+class Matrix(NamedTuple):
+    """Consecutive values of a model, row by row; those that go as they are have one column."""
+
+    start: int
+    rows: int
+    columns: int
+
+    @property
+    def stop(self) -> int:
+        """Where it ends in the model."""
+        return self.start + self.rows * self.columns
+
+    @property
+    def is_tall(self) -> bool:
+        """Whether its basis has a value for each row, and not for each column."""
+        return self.rows > self.columns
+
+    @property
+    def sides(self) -> tuple[int, int]:
+        """The shorter and the longer."""
+        return min(self.rows, self.columns), max(self.rows, self.columns)
+
+    def gains_by(self, rank: int) -> bool:
+        """Whether it takes fewer bytes at this rank than as it is."""
+        short, long = self.sides
+        return rank < short and rank * (short + long / 2 / _NEAR_BYTES) < short * long
+
+
+class Piece(NamedTuple):
+    """Some rows of a matrix.
+
+    Attributes:
+        matrix: its number in `Shapes.matrices`; None for values that go as they are.
+        rows: of that matrix; else where the values stand in the projection.
+        at: where they stand in their chunk.
+    """
+
+    matrix: int | None
+    rows: slice
+    at: slice
+
+
+class Shapes:
+    """One division of a model of `size` values, whose last `statistics` are running statistics.
+
+    Attributes:
+        places: of each matrix in the projection.
+        values: the size of the projection.
+        chunks: cover the trained values, each with its pieces; they are worked on one at a time.
+        basis_at, blocks_at, statistics_at: the bytes of a request.
+        reply_nbytes: those of its reply.
+    """
+
+    def __init__(self, size: int, statistics: int, matrices: tuple[Matrix, ...], rank: int) -> None:
+        self.size, self.matrices, self.rank = size, matrices, rank
+        self.statistics = slice(size - statistics, size)
+        self.packed = _HEAD.pack(rank, statistics) + b"".join(
+            _MATRIX.pack(*one) for one in matrices
+        )
+        self.places: list[slice] = []
+        self.values = 0
+        self.chunks: list[tuple[slice, list[Piece]]] = [(slice(0, 0), [])]
+        done = 0
+        for number, matrix in enumerate(matrices):
+            self._add(None, Matrix(done, matrix.start - done, 1))
+            self._add(number, matrix)
+            done = matrix.stop
+        self._add(None, Matrix(done, self.statistics.start - done, 1))
+        self.basis_at = slice(0, -(-rank * sum(one.sides[1] for one in matrices) // 8) * 4)
+        stop = self.basis_at.stop + codec_of(NEAR).nbytes(self.values)
+        self.blocks_at = slice(self.basis_at.stop, stop)
+        self.statistics_at = slice(stop, stop + 4 * statistics)
+        self.reply_nbytes = codec_of(TERNARY).nbytes(self.values) + 2 * statistics
+
+    @property
+    def request_nbytes(self) -> int:
+        """The size of a request's payload."""
+        return self.statistics_at.stop
+
+    @property
+    def nbytes(self) -> int:
+        """The payload bytes of a request and its reply."""
+        return self.request_nbytes + self.reply_nbytes
+
+    def _add(self, number: int | None, matrix: Matrix) -> None:
+        """Give a matrix its place in the projection, and fill chunks with its rows."""
+        first, offset = 0, self.values if number is None else 0
+        while first < matrix.rows:
+            at, pieces = self.chunks[-1]
+            filled = at.stop - at.start
+            count = min((CHUNK - filled) // matrix.columns, matrix.rows - first)
+            if count <= 0 and filled:
+                self.chunks.append((slice(at.stop, at.stop), []))
+                continue
+            count = max(count, 1)
+            rows, added = slice(offset + first, offset + first + count), count * matrix.columns
+            pieces.append(Piece(number, rows, slice(filled, filled + added)))
+            self.chunks[-1] = slice(at.start, at.stop + added), pieces
+            first += count
+        before = self.values
+        self.values += matrix.rows if number is None else self.rank * matrix.sides[0]
+        if number is not None:
+            self.places.append(slice(before, self.values))
+
+
+def shapes_of(layout: Layout, rank: int) -> Shapes | None:
+    """Divide a model for this rank; None if it has no matrix that gains by it.
+
+    An array of more than two dimensions, such as a convolution's, has one row for each output.
+    """
+    found, start = [], 0
+    for entry in layout.entries:
+        if len(entry.shape) > 1 and entry.size and start < layout.trained_size:
+            found.append(Matrix(start, entry.shape[0], entry.size // entry.shape[0]))
+        start += entry.size
+    gaining = [one for one in found if one.gains_by(rank)]
+    largest = sorted(gaining, key=lambda one: one.start - one.stop)[:MATRICES_MAX]
+    statistics = layout.size - layout.trained_size
+    return Shapes(layout.size, statistics, tuple(sorted(largest)), rank) if largest else None
+
+
+@lru_cache(8)
+def unpack_shapes(packed: bytes, size: int) -> Shapes:
+    """Read a peer's `Shapes.packed`, for a model of `size` values.
+
+    Raises:
+        WireError: they do not fit into that model, or their rank does not fit them.
+    """
+    count, rest = divmod(len(packed) - _HEAD.size, _MATRIX.size)
+    if rest or not 0 < count <= MATRICES_MAX:
+        raise WireError(f"shapes have {len(packed)} bytes, expected 1 to {MATRICES_MAX} matrices")
+    rank, statistics = _HEAD.unpack_from(packed)
+    if not 0 < rank <= RANK_MAX:
+        raise WireError(f"rank is {rank}, expected 1 to {RANK_MAX}")
+    matrices, done = tuple(map(Matrix._make, _MATRIX.iter_unpack(packed[_HEAD.size :]))), 0
+    for one in matrices:
+        if not one.gains_by(rank):
+            raise WireError(f"a matrix of {one.rows} x {one.columns} is too small for rank {rank}")
+        if one.start < done or one.stop > size - statistics:
+            raise WireError(
+                f"a matrix has the values {one.start} to {one.stop}, "
+                f"expected {done} to at most {size - statistics}"
+            )
+        done = one.stop
+    return Shapes(size, statistics, matrices, rank)
