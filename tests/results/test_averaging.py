@@ -97,6 +97,12 @@ def test_nothing_is_fetched_where_all_mix_whole_models_with_each_other():
     assert Trio("full").sealed() == ESTIMATES[0]
 
 
+def test_exchanges_of_low_rank_make_the_sites_average():
+    trio = Trio("full", hidden=1000)
+    trio.world.network.conditions.shared_bytes_per_s = 150e3
+    assert trio.sealed(within_s=60) == OF_ALL
+
+
 def test_a_site_that_states_no_lean_is_not_waited_for_and_still_signs(monkeypatch):
     trio, follow = Trio(), Averaging.follow
 
