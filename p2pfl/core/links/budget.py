@@ -83,7 +83,7 @@ def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
 
     A private update is mostly noise, which has no directions, and which only whole models average.
     """
-    if config.gossip.codec != AUTO or config.gossip.part < 1 or config.privacy.is_on:
+    if config.gossip.codec != AUTO or config.gossip.part < 1 or config.is_private:
         return None
     shapes = shapes_of(layout, RANK)
     if shapes is None or 2 * shapes.nbytes > round_trip_nbytes(NEAR, layout.size):
