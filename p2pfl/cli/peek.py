@@ -53,6 +53,7 @@ def peek(task: str, epsilon: float, out: Path, overwrite: bool, as_json: bool) -
     """Show what a neighbour could read of the training data of TASK, without and with --epsilon.
 
     Two attacks run in the simulator, against a slow device that sends its model after every step.
+    They read whole models, and do not try the directions that an exchange of low rank shows.
     Nothing leaves this device, and no privacy budget is spent.
     """
     from p2pfl.learning.task import find_task

@@ -40,7 +40,8 @@ class TrainConfig(WithAuto):
     cycle_target_s: Positive = Field(
         0.1,
         description="a cycle aims at this much training time; local steps K adapt to it. auto: "
-        "0.1, or `cycle_min_s` for a loop, and more where exchanges are costly",
+        "0.1, or `cycle_min_s` for a loop; more where exchanges are costly, and less where a slow "
+        "line gets small ones",
     )
     cycle_min_s: NonNegative = Field(
         0.1,
@@ -51,7 +52,7 @@ class TrainConfig(WithAuto):
     steps_max: Count = Field(
         20,
         description="upper bound of K; more local steps drift apart on non-IID data. auto: 20, "
-        "and none for a loop",
+        "fewer in a shortened cycle, and none for a loop",
     )
     momentum: float = Field(
         0.9,
@@ -127,13 +128,14 @@ class GossipConfig(WithAuto):
     codec: str = Field(
         "auto",
         description="wire encoding: float32, float16, int8 or near (under 3 bits a value); auto "
-        "picks one, and a share of the model, for each link",
+        "picks one for each link, and on a slow one sends low rank or a share of the model",
     )
     part: float = Field(
         1.0,
         gt=0,
         le=1,
-        description="largest share of the model in an exchange; up to 256 values always go whole",
+        description="largest share of the model in an exchange; up to 256 values always go whole. "
+        "Below 1 it rules out low rank",
     )
     last_mix_s: NonNegative = Field(60.0, description="has no effect, and warns of that")
     mixing_rule: str = Field(
@@ -149,7 +151,7 @@ class GossipConfig(WithAuto):
     exchanges_per_cycle: Count = Field(
         2,
         description="exchanges started after each cycle of full length. auto: 2, or 1 where the "
-        "pace affords no more or there is only one neighbour. `random-S` has S",
+        "pace or a slow line affords no more, or there is only one neighbour. `random-S` has S",
     )
     staleness_rule: str = Field(
         "catch-up",

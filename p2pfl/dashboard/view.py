@@ -103,7 +103,7 @@ FIELDS = (
     Field("distance", "distance", "mean l2 distance to mixed models", "number", "model_distance"),
     Field("bytes_in", "received", "bytes received from peers", "bytes", "received_bytes_total"),
     Field("bytes_out", "sent", "bytes sent to peers", "bytes", "sent_bytes_total"),
-    Field("link", "link", "codec and share of the model that this node sends it, and why", "text"),
+    Field("link", "link", "what this node sends it, how much or how often, and why", "text"),
     Field("plan_left", "plan left", "what is left of its data plan", "bytes"),
     Field("downloaded", "downloaded", "share of the swarm's model that it has pulled", "ratio"),
     Field("told_ago_s", "updated", "age of these figures", "ago", ""),

@@ -1,8 +1,8 @@
 """The CPU time that gossip takes besides the steps, as a simulated node is charged for it.
 
 A node's `Pace` times only some of that work (`core/links/costs.py`), and gets the same part here.
-The learner loses all of
-it, as on a device with one core: the next steps begin later. Messages are not delayed.
+The learner loses all of it, as on a device with one core: the next steps begin later. Messages are
+not delayed.
 
 Runs by epochs and lockstep are not charged.
 """

@@ -5,6 +5,8 @@ or burst changes nothing. Timeouts that indicate congestion lower it at once. A 
 processors held up can only raise it, like an application-limited sample in BBR (Cardwell et al.,
 ACM Queue 14(5), 2016).
 
+`choose` decides only where the budget (`budget.py`) does not.
+
 Many peers that each filled one slow line would all time out. So a node whose links are all slow
 tells its bandwidth and runs one exchange at a time, and faster peers rarely pick it.
 """

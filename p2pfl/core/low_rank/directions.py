@@ -2,7 +2,7 @@
 
 That takes one power iteration, started from the previous directions (Vogels, Karimireddy, Jaggi:
 PowerSGD, NeurIPS 2019, arXiv:1905.13727). It reads the update while that is handed over, so the
-update need not be kept. With privacy, the node sees only the noised update.
+update need not be kept. A node with privacy has no directions (`links/budget.py`).
 """
 
 from __future__ import annotations

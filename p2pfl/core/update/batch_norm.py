@@ -11,7 +11,8 @@ Then r - d follows the member's own batches. Flows conserve the sum of r, so r f
 mean: this is dynamic average consensus. A member only tells that it has begun to correct.
 
 A codec spreads its error over a block of values. Large statistics, as behind unscaled inputs, then
-drown the small ones beside them. So d takes only a share of a compressed flow (`_trust`).
+drown the small ones beside them. So d takes only a share of a compressed flow (`_trust`). An
+exchange of low rank carries the statistics apart from its blocks, so its flow counts in full.
 
 With `train.freeze_batchnorm = true` the layers are frozen instead, and only flows move r.
 

@@ -3,9 +3,9 @@
     body := u32 header length (little-endian) | header (msgpack) | payload
 
 The header is one msgpack array: version, type, packet fields, body fields, the payload's codec,
-size and part (or nil), and optionally piggybacked node statuses and a map of extensions. The
-payload is the raw bytes of `Encoded`, which transports receive into a buffer and send from views,
-without copying.
+size and part or shapes (or nil), and optionally piggybacked node statuses and a map of extensions.
+The payload is the raw bytes of `Encoded`, which transports receive into a buffer and send from
+views, without copying.
 
 Further parts and fields are ignored, so that later releases can add some. The sender's capabilities
 travel as the status of `_NOBODY`.
