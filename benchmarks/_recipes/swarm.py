@@ -14,8 +14,7 @@ from _recipes.script import Script
 from _shared.results import Figures
 
 import p2pfl
-from p2pfl import testing
-from p2pfl.errors import PartialResultError
+from p2pfl import errors, testing
 
 Join = Callable[..., p2pfl.Swarm]
 """`p2pfl.join`, with the swarm's name and the device's options."""
@@ -31,7 +30,7 @@ def epochs(script: Script, join: Join) -> None:
             ):
                 for x, y in epoch:
                     swarm.step(script.step(x, y))
-    except PartialResultError as error:  # a case may stage absences, and its model is scored
+    except errors.PartialResultError as error:  # a case may stage absences, and is scored
         print(f"warning: {error}", file=sys.stderr)
     for warning in swarm.status()["warnings"]:
         if "wild steps" in warning:  # these scripts are sound
