@@ -32,7 +32,7 @@ class GossipBridge:
         state = self._state
         if state.mixes or list(state.open_exchanges):  # those under way end on the old array
             state.replace_model(state.x.copy(), state.age, Cause.COMMON_MODEL)
-        state.mean, state.cues = SwarmMean(), None
+        state.mean, state.cues, state.directions = SwarmMean(), None, None
         state.rule.reset(state.mixes)
         if state.rule.batch_norm is not None:  # the run corrects the layers in its own way
             state.rule.batch_norm.end()

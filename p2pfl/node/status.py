@@ -301,7 +301,7 @@ def _link(node: Components, peer: str) -> str:
         rate = node.state.times.rate(peer)
         why = f"the link moves {size_text(rate)}/s" if rate < math.inf else "not measured yet"
     if cycle_s:
-        return f"{codec}, every {node.state.cycle_s:.2g} s: {why}"
+        return f"{codec}, every {max(cycle_s, node.state.cycle_s):.2g} s: {why}"
     return f"{codec}, {100 * share:.3g} %: {why}"
 
 

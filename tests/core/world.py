@@ -15,10 +15,13 @@ from functools import partial
 import numpy as np
 
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
-from p2pfl.core.codecs import encode
+from p2pfl.core.codecs import LOW_RANK, encode
+from p2pfl.core.codecs.near import Ranges
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import MixResult
 from p2pfl.core.exchange.reply_cache import OpenExchange
+from p2pfl.core.low_rank.directions import Directions
+from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import Vector
 from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
 from p2pfl.core.update.rule import UpdateRule
@@ -112,12 +115,22 @@ def respond(
     return reply, mixed
 
 
+def aim(state: GossipState, shapes: Shapes, update: Vector, within: float = 8.0) -> None:
+    """Give a state the directions of an update, and ranges for differences `within` so much."""
+    state.directions = directions = Directions(shapes, np.random.default_rng(0))
+    run_all(directions.follow(update))
+    directions.ranges = Ranges(np.full(shapes.values, 2 * within, np.float32))
+
+
 def initiate(
     state: GossipState, peer: str, now: float, codec: str = "float32", part: bytes = b""
 ) -> tuple[OpenExchange, Exchange]:
     """Open an exchange; the request owns its payload buffer."""
     pending = state.open(peer, now)
-    snapshot = state.part_snapshot(codec, part, now)
+    if codec == LOW_RANK:
+        snapshot = state.low_rank_snapshot(pending, state.directions, now)
+    else:
+        snapshot = state.part_snapshot(codec, part, now)
     run_all(snapshot.work)
     request = copied(state.build_request(pending, snapshot, now))
     snapshot.release()
@@ -378,7 +391,8 @@ class World:
         self._rounded(state.x)
 
         def ended() -> None:
-            if pending.settled == reply.payload.size:
+            is_closed = not state.open_exchanges.is_open(pending)
+            if is_closed if pending.asked else pending.settled == reply.payload.size:
                 self.subtracted.add((initiator.name, initiator.incarnation, pending.seq))
             elif self.resolving:
                 state.unanswered(pending, self.now)

@@ -17,8 +17,10 @@ from zeroconf.asyncio import AsyncServiceInfo
 
 from p2pfl.cli.inspect import format_status
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import CODECS, Encoded, encode
+from p2pfl.core.codecs import CODECS, LOW_RANK, LOW_RANK_FLOW, Encoded, encode
 from p2pfl.core.exchange.mixing import finish
+from p2pfl.core.links.links import Basis, Choice
+from p2pfl.core.low_rank.shapes import Matrix, Shapes
 from p2pfl.core.membership.directory import Directory
 from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.parameters import Entry, Layout
@@ -57,9 +59,11 @@ from p2pfl.ports import Evaluation, Learner, Response, Traffic, Update
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import run
 from p2pfl.sim.network import Network
+from tests.core.world import aim, gossip_state, initiate
 from tests.fuzz.feeding import Target
 
 SWARM, LAYOUT = "digits", Layout((Entry("w", (300,)),))
+SHAPES = Shapes(300, 2, (Matrix(3, 14, 10), Matrix(143, 10, 15)), 2)
 NODE, PEER, THIRD = "a" * 32, "b" * 32, "c" * 32
 ERROR_CHARS_MAX = 400
 """Bound on the length of an error that quotes a peer's input."""
@@ -87,6 +91,7 @@ def conversation() -> list[Packet]:
     """One packet of every kind, and what else a header can carry."""
     rng, x = np.random.default_rng(0), np.linspace(-1, 1, 300, dtype=np.float32)
     model = {codec: encode(codec, x, rng) for codec in CODECS}
+    flow = np.ones(SHAPES.reply_nbytes, np.uint8)
     signed = (b"d" * 32, b"p" * 96)
     ask = Exchange(1, 100, 90, 5, 0.1, 1.0, 0.5, model["float32"])
     news = {
@@ -104,6 +109,8 @@ def conversation() -> list[Packet]:
         packet(Exchange(3, 200, 190, 5, 0.0, 0.0, 0.5, model["float16"], 0.5, *signed)),
         packet(replace(ask, seq=4, payload=Encoded("near", 44, np.ones(131, np.uint8), b"\x40"))),
         packet(Flow(1, 100, 0.5, 1.5, Encoded("ternary", 300, np.ones(110, np.uint8)))),
+        packet(replace(ask, seq=5, payload=_low_rank_request(x))),
+        packet(Flow(0, 100, 0.5, 1.5, Encoded(LOW_RANK_FLOW, flow.size, flow))),
         packet(Pull("int8", b"\x80")),
         packet(QueryOutcome(1)),
         packet(Probe(), **news),
@@ -120,6 +127,11 @@ def conversation() -> list[Packet]:
         packet(Model(0, None)),
         packet(Model(100, model["float32"])),
     ]
+
+
+def _low_rank_request(x: Any) -> Encoded:
+    aim(state := gossip_state(x), SHAPES, x)
+    return initiate(state, NODE, 0.0, LOW_RANK)[1].payload
 
 
 def _status(node: str) -> NodeStatus:
@@ -143,7 +155,7 @@ def _message(data: bytes, _: Path) -> None:
         again = wire.encode(found)
         assert wire.encode(wire.decode(again)) == again
         payload = payload_of(found.body)
-        if payload is not None and payload.codec != "near":
+        if payload is not None and payload.codec not in ("near", LOW_RANK, LOW_RANK_FLOW):
             assert np.isfinite(payload.values()).all()
 
 
@@ -281,16 +293,17 @@ class _Replies:
         return reply
 
 
-async def _initiate(fault_model: str, replies: _Replies) -> None:
+async def _initiate(fault_model: str, replies: _Replies, choice: Choice | None) -> None:
     """A node's requests in brief: hello, exchanges, outcome queries and a pull."""
     node = _node(fault_model, replies, asyncio.get_running_loop().time)
     initiator, peering = node.initiator, node.peering
+    aim(node.state, SHAPES, np.ones(LAYOUT.size, np.float32))
     async with asyncio.TaskGroup() as node._tasks.group:
         await peering._hello("10.0.0.2:4000", None, None, 1.0)
         node.rpc.on_message(packet(Ack(100, 90), rumours=()), ("10.0.0.2:4000",))
         while not replies.is_over:
             if node.state.can_initiate() and node.members.addresses(PEER):
-                await initiator.exchange(PEER)
+                await (initiator._exchange_as(PEER, choice) if choice else initiator.exchange(PEER))
             for pending in list(node.state.open_exchanges.in_flight)[:2]:
                 await initiator.resolve(pending)
             await peering._hello("10.0.0.2:4000", PEER, PEER, 1.0)
@@ -302,9 +315,10 @@ async def _initiate(fault_model: str, replies: _Replies) -> None:
 
 
 def _answered(data: bytes, _: Path) -> None:
-    for fault_model in ("crash", "byzantine"):
+    low_rank = Choice(LOW_RANK, 1.0, Basis.RATE_LIMIT, 0.1)
+    for fault_model, choice in (("crash", None), ("crash", low_rank), ("byzantine", None)):
         # virtual time: nobody really waits, and to wait for ever is an error
-        run(_initiate(fault_model, _Replies(data)))
+        run(_initiate(fault_model, _Replies(data), choice))
 
 
 def _answers() -> list[bytes]:

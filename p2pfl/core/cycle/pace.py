@@ -45,6 +45,11 @@ class Bounds(NamedTuple):
     usual_s: float
 
 
+def asked_exchanges(config: NodeConfig) -> int:
+    """Return the exchanges that even the shortest cycle must have room for."""
+    return 1 if config.gossip.is_auto("exchanges_per_cycle") else config.gossip.exchanges_per_cycle
+
+
 class Pace:
     """The plan for the present cycle, and the measurements for the next.
 
@@ -82,7 +87,7 @@ class Pace:
         # a run of so many cycles would get fewer steps from shorter ones
         self._is_free = is_auto and train.is_auto("cycle_min_s") and config.stop.cycles is None
         # a peer admits only so many requests, and a probe may precede each exchange
-        self._shortest_s = 2 / config.limits.requests_per_peer_per_s
+        self._shortest_s = 2 * asked_exchanges(config) / config.limits.requests_per_peer_per_s
         self._steps_max = sys.maxsize if is_loop and train.is_auto("steps_max") else train.steps_max
         self._controller = StepController(train)
         self._costs = deque([0.0], _KEPT)

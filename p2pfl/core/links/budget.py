@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO, LOW_RANK, NEAR, near, round_trip_nbytes
-from p2pfl.core.cycle.pace import SHARE, Bounds
+from p2pfl.core.cycle.pace import SHARE, Bounds, asked_exchanges
 from p2pfl.core.links.costs import cycle_cost_s
 from p2pfl.core.links.links import Basis, Choice
 from p2pfl.core.low_rank.shapes import Shapes, shapes_of
@@ -38,10 +38,11 @@ class _Kind(NamedTuple):
 
 
 class Budget:
-    """The budget of a model that has these shapes at `RANK`."""
+    """The budget of a model that has these shapes at `RANK`, and so many exchanges a cycle."""
 
-    def __init__(self, shapes: Shapes) -> None:
+    def __init__(self, shapes: Shapes, exchanges: int = 1) -> None:
         self.shapes, size = shapes, shapes.size
+        self._line_share = LINE_SHARE / exchanges
         self._kinds = [
             _Kind(codec, worth, nbytes + _HEADER_BYTES, cycle_cost_s(codec, size))
             for codec, worth, nbytes in (
@@ -60,7 +61,7 @@ class Budget:
         exact, *compressed = self._kinds
         if not rate:
             return Choice(LOW_RANK, 1.0, Basis.LINK_RATE, bounds.least_s)
-        rate *= LINE_SHARE
+        rate *= self._line_share
         flight_s = latency_s / 2  # two exchanges may be in flight, and the usual cycle has two
         usual_s = max(bounds.usual_s / 2, flight_s, exact.nbytes / rate, exact.cost_s / SHARE)
         best, most = None, exact.worth / usual_s
@@ -88,4 +89,4 @@ def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
     shapes = shapes_of(layout, RANK)
     if shapes is None or 2 * shapes.nbytes > round_trip_nbytes(NEAR, layout.size):
         return None
-    return Budget(shapes)
+    return Budget(shapes, asked_exchanges(config))

@@ -18,7 +18,7 @@ from p2pfl.core.parameters import CHUNK, Vector
 from p2pfl.core.update.base import Delta
 
 _UNWANTED_MAX = 8
-"""After so many updates without a low-rank exchange, following them is not worth its time."""
+"""After so many other choices in a row, following the updates is not worth its time."""
 _KEPT = np.float32(1e-5)
 """The share of the previous directions, which stay where an update has a lower rank."""
 
@@ -28,7 +28,7 @@ class Directions:
 
     Attributes:
         bases: orthonormal, (rank, long) for each matrix. The list is replaced, and never changed.
-        is_current: whether they are those of the latest update.
+        is_current: whether they are those of the latest update, and that has moved a matrix.
         ranges: of the near codec, for the projection; None before the first.
     """
 
@@ -40,13 +40,12 @@ class Directions:
         self._unwanted = 0
         self.is_current = False
 
-    def on_wanted(self) -> None:
-        """The budget has chosen low rank."""
-        self._unwanted = 0
+    def on_choice(self, *, is_wanted: bool) -> None:
+        """Record whether low rank was chosen; on a thin line, many updates lie between choices."""
+        self._unwanted = 0 if is_wanted else self._unwanted + 1
 
     def follow(self, delta: Delta) -> Iterator[None]:
         """Turn the bases towards an update, (d,) float32."""
-        self._unwanted += 1
         if self._unwanted > _UNWANTED_MAX:
             self.is_current = False
             return
@@ -70,7 +69,8 @@ class Directions:
             product += _KEPT * earlier
             bases.append(basis.orthonormalised(product, 1e-30))
             worked += product.size
-        self.bases, self.is_current = bases, True
+        # updates of zero would keep the same directions for good, and no other would ever mix
+        self.bases, self.is_current = bases, any(factor.any() for factor in factors)
 
 
 def _normalise(values: Vector) -> None:

@@ -24,6 +24,9 @@ from p2pfl.errors import WireError
 RANK_MAX = 64
 MATRICES_MAX = 512
 """Of a model with more, only the largest are projected."""
+_BASIS_MAX = 12 * 2**18
+"""Values in the basis of one matrix, which is orthonormalised without yielding. At rank 12 that
+allows a side of 262,144, as the largest vocabularies have."""
 _HEAD = struct.Struct("<BQ")
 """The rank, and the number of running statistics."""
 _MATRIX = struct.Struct("<QII")
@@ -53,9 +56,10 @@ class Matrix(NamedTuple):
         return min(self.rows, self.columns), max(self.rows, self.columns)
 
     def gains_by(self, rank: int) -> bool:
-        """Whether it takes fewer bytes at this rank than as it is."""
+        """Whether it can be projected at this rank, and then takes fewer bytes than as it is."""
         short, long = self.sides
-        return rank < short and rank * (short + long / 2 / _NEAR_BYTES) < short * long
+        fits = rank < short and rank * long <= _BASIS_MAX
+        return fits and rank * (short + long / 2 / _NEAR_BYTES) < short * long
 
 
 class Piece(NamedTuple):
@@ -156,7 +160,8 @@ def unpack_shapes(packed: bytes, size: int) -> Shapes:
     """Read a peer's `Shapes.packed`, for a model of `size` values.
 
     Raises:
-        WireError: they do not fit into that model, or their rank does not fit them.
+        WireError: they do not fit into that model, their rank does not fit them, or their exchange
+            would be larger than one of the whole model, and so need several copies of it.
     """
     count, rest = divmod(len(packed) - _HEAD.size, _MATRIX.size)
     if rest or not 0 < count <= MATRICES_MAX:
@@ -167,11 +172,14 @@ def unpack_shapes(packed: bytes, size: int) -> Shapes:
     matrices, done = tuple(map(Matrix._make, _MATRIX.iter_unpack(packed[_HEAD.size :]))), 0
     for one in matrices:
         if not one.gains_by(rank):
-            raise WireError(f"a matrix of {one.rows} x {one.columns} is too small for rank {rank}")
+            raise WireError(f"a matrix of {one.rows} x {one.columns} does not fit rank {rank}")
         if one.start < done or one.stop > size - statistics:
             raise WireError(
                 f"a matrix has the values {one.start} to {one.stop}, "
                 f"expected {done} to at most {size - statistics}"
             )
         done = one.stop
-    return Shapes(size, statistics, matrices, rank)
+    shapes, most = Shapes(size, statistics, matrices, rank), round_trip_nbytes(NEAR, size)
+    if shapes.nbytes > most:
+        raise WireError(f"the exchange has {shapes.nbytes} bytes, expected at most {most}")
+    return shapes

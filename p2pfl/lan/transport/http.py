@@ -33,10 +33,19 @@ from aiohttp import hdrs, web
 from yarl import URL
 
 from p2pfl.config import LimitsConfig
-from p2pfl.core.codecs import LOW_RANK_FLOW, TERNARY, Bytes
+from p2pfl.core.codecs import LOW_RANK, TERNARY, Bytes
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.wire import wire
-from p2pfl.core.wire.messages import Ack, Flow, Packet, Probe, Pull, ShareUpdates, unreachable_reply
+from p2pfl.core.wire.messages import (
+    Ack,
+    Exchange,
+    Flow,
+    Packet,
+    Probe,
+    Pull,
+    ShareUpdates,
+    unreachable_reply,
+)
 from p2pfl.errors import (
     ConfigError,
     PeerError,
@@ -460,9 +469,7 @@ class _Handlers:
                     request.content, request.transport, head, buffer, traffic, deadline
                 )
                 packet = head.with_payload(buffer)
-                is_one_piece = head.payload_bytes <= SMALL_BYTES or isinstance(
-                    packet.body, ShareUpdates
-                )
+                is_one_piece = head.payload_bytes <= SMALL_BYTES or _is_used_whole(packet)
                 if is_one_piece or self._service.needs_whole_payload:
                     await incoming.all()
                 if (waiting := held(self._service, packet)) is not None:
@@ -476,7 +483,7 @@ class _Handlers:
                 if (
                     reply.mixing is None
                     or not isinstance(flow, Flow)
-                    or flow.payload.codec in (TERNARY, LOW_RANK_FLOW)
+                    or flow.payload.codec == TERNARY
                 ):
                     await incoming.all()  # only a flow's buffer is accounted for after this block
             uses_tls = self._transport.authenticates
@@ -553,6 +560,13 @@ class _Handlers:
             log.debug("probe of %s on behalf of %s: %s", relay.address, initiator, error)
         await asyncio.sleep(began + _NOT_REACHED_S - clock())
         return unreachable_reply(relay.packet, initiator)
+
+
+def _is_used_whole(packet: Packet) -> bool:
+    """A node answers one low-rank request at a time, so one that still arrives must not begin."""
+    body = packet.body
+    is_low_rank = isinstance(body, Exchange) and body.payload.codec == LOW_RANK
+    return is_low_rank or isinstance(body, ShareUpdates)
 
 
 def _remote(request: web.Request) -> str:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable
 
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
-from p2pfl.core.wire.messages import Ack, Probe
+from p2pfl.core.wire.messages import Ack, Probe, Refused
 from p2pfl.node.peers.rpc import Rpc
 
 _PROBES = 2
@@ -21,12 +21,16 @@ _PROBES = 2
 class SlowLine:
     """The queue of a node's own exchanges, which has room for one.
 
+    Args:
+        on_refused: gets a peer that has refused its probe, and the refusal.
+
     Attributes:
         probed: the peers whose answer is awaited.
     """
 
-    def __init__(self, rpc: Rpc) -> None:
+    def __init__(self, rpc: Rpc, on_refused: Callable[[str, Refused], None]) -> None:
         self.probed: set[str] = set()
+        self._on_refused = on_refused
         self._rpc = rpc
         self._state = rpc.state
         self._freed = asyncio.Event()
@@ -75,6 +79,8 @@ class SlowLine:
             reply = (await rpc.call(peer, Probe())).body
         finally:
             self.probed.discard(peer)
+        if isinstance(reply, Refused):
+            self._on_refused(peer, reply)
         if not isinstance(reply, Ack):
             return None
         self._answer_due = -math.inf
