@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from textwrap import indent
 from typing import Any
 
@@ -43,6 +44,7 @@ TOGETHER = 0.05
 TOGETHER_IN_A_ROW = 0.6
 """The same where models walk from one end of a line or a ring to the other, or all through one."""
 
+LOW_RANK_TASK = str(Path(__file__).with_name("wide_digits.py"))
 _CHEAP = {"steps_max": 2, "evaluate_every_s": 20.0}
 """Real arithmetic is not what this is about."""
 _KINDS = ("partition", "one_way", "hold", "pause", "disk_full", "torn", "clock_jump")
@@ -66,15 +68,21 @@ def scenario_of(seed: int) -> Scenario:
     n = int(rng.integers(3, 13))
     quiet = round(float(rng.uniform(8, 18)), 2)
     task = _task(rng)
+    if is_low_rank := seed % 10 == 4:  # not drawn, so that regression seeds keep their scenarios
+        task = {"name": "digits-numpy", "partition": "dirichlet:0.5"}
     n = min(n, 5) if task["name"] == "digits-numpy" else n
     network, node = _network(rng, n), _node(rng, task["name"], n)
-    if seed % 10 == 3:  # not drawn, so that regression seeds keep their scenarios
+    if seed % 10 == 3:  # likewise
         node["gossip"] |= {"codec": "near", "part": 0.5}
     topology = _topology(rng, n)
     if "nodes" in network or "up_bytes_per_s" in network:
         # links that can carry what is asked of them: overload is another matter
         node["train"]["cycle_min_s"] = 1.0
         topology = "random-1" if topology == "star" else topology
+    if is_low_rank:
+        task["name"], node["gossip"]["codec"] = LOW_RANK_TASK, "auto"
+        node["train"]["cycle_min_s"] = "auto"
+        network |= {"up_bytes_per_s": 3e4, "down_bytes_per_s": 6e4}
     values: dict[str, Any] = {
         "name": f"fuzz-{seed}",
         "nodes": n,

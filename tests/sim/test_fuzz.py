@@ -6,9 +6,11 @@ import logging
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from p2pfl.core.exchange import low_rank_flows
 from p2pfl.scenario.spec import Scenario
 from tests.sim.fuzz import OWN_WORLDS, report
 from tests.sim.swarm_fuzz import (
@@ -63,6 +65,12 @@ def check_seed(seed: int) -> None:
 @pytest.mark.parametrize("seed", sorted(set(range(SEEDS)) - OPEN))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     check_seed(seed)
+
+
+def test_one_seed_in_ten_has_a_model_that_is_exchanged_in_low_rank() -> None:
+    with patch.object(low_rank_flows, "subtract", wraps=low_rank_flows.subtract) as subtract:
+        check_seed(34)
+    assert subtract.call_count > 100
 
 
 @pytest.mark.parametrize(

@@ -101,20 +101,6 @@ def subtract(asked: Asked, reply: Bytes, end: Receiver, close: Callable[[], None
     return flows is not None
 
 
-def move_of(asked: Asked, reply: Bytes) -> Vector:
-    """Return the (d,) move that a reply stands for, without applying it."""
-    shapes = asked.directions.shapes
-    end = Receiver(np.zeros(shapes.size, np.float32), FlowNorm(), (), 1.0)
-
-    def work() -> Iterator[None]:
-        bases = yield from basis.decoded(shapes, asked.codes)
-        if flows := (yield from _decoded(shapes, reply, end.norm)):
-            yield from _apply(shapes, bases, *flows, end, 1)
-
-    list(work())
-    return end.x
-
-
 def _blocks(at: slice) -> slice:
     return slice(at.start // BLOCK, -(-at.stop // BLOCK))
 

@@ -22,7 +22,6 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO
-from p2pfl.core.exchange.low_rank_flows import move_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import Part
 from p2pfl.core.results.provenance import choose
@@ -399,11 +398,7 @@ def _flows_in_flight(host: Host, by_id: dict[str, Node]) -> Iterator[Floats]:
         if responder is None or pending.lineage != node.state.lineage:
             continue
         cached = responder.state.reply_cache.find(host.disk.node, pending.seq)
-        if cached is None or not isinstance(cached.reply, Flow):
-            continue
-        if pending.asked is not None:
-            yield move_of(pending.asked, cached.reply.payload.data).astype(np.float64)
-        else:
+        if cached is not None and isinstance(cached.reply, Flow):
             payload, whole = cached.reply.payload, np.zeros_like(node.state.x)
             rest = slice(pending.settled, payload.size)
             Part(whole, payload.part)[rest] = payload.values(rest)

@@ -9,7 +9,6 @@ import pytest
 
 from p2pfl.config import RobustConfig
 from p2pfl.core.codecs import LOW_RANK, LOW_RANK_FLOW, NEAR, Encoded, encode, near
-from p2pfl.core.exchange.low_rank_flows import move_of
 from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.wire.messages import Busy, Cancelled, Flow, QueryOutcome, Reason
@@ -86,14 +85,6 @@ def test_small_running_statistics_beside_large_ones_move_by_their_own_difference
     before = ours.x[at].copy()
     exchanged(ours, theirs)
     assert ours.x[at] / before == pytest.approx(1 + near.CARRIED, abs=0.01)
-
-
-def test_the_move_of_a_reply_is_what_the_responder_has_added():
-    ours, theirs = pair()
-    before = theirs.x.copy()
-    pending, reply, mixing = begun(ours, theirs)
-    run_all(mixing)
-    assert np.array_equal(before + move_of(pending.asked, reply.payload.data), theirs.x)
 
 
 def test_work_yields_about_once_a_chunk_and_needs_no_copy_of_the_model():
