@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any
 
+from p2pfl.core.cycle.pace import cycle_floor_s
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import name_of_run
 from p2pfl.core.results.seal import SITES_MAX, Receipt, Seal
@@ -176,7 +177,7 @@ def _expected_end(sealer: Sealer) -> tuple[float, str]:
         return math.inf, ""
     if budget is not None:
         planned_s = 3600 * budget.config.hours / budget.config.steps
-        step_s = max(planned_s, sealer.config.train.cycle_min_s)
+        step_s = max(planned_s, cycle_floor_s(sealer.config, is_loop=sealer.learner.is_loop))
         return budget.steps_left * step_s, "if all sites keep the pace that is planned here"
     if (at := sealing.plateau.expected_at) is not None:
         return at - sealer.clock(), "unless the model improves further"

@@ -36,6 +36,7 @@ from p2pfl.sim.attacks import (
     wrong_shape,
 )
 from p2pfl.sim.byzantine import clip_norm
+from tests.sim.swarm_fuzz import LOW_RANK_TASK
 from tests.tiers import extended_case
 
 RNG = np.random.default_rng(5)
@@ -374,3 +375,26 @@ def test_aggregation_rules_receive_forged_model_replies(rule: str) -> None:
     trace = ran("sign-flip", node={**ROBUST, "robust": {"rule": rule}}, seconds=3.0).trace
     assert trace.outcomes["swap"] > 100
     assert np.isfinite(trace.optimum).all()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attack", ["sign-flip", "curious"])
+def test_attackers_get_whole_models_where_honest_nodes_would_choose_low_rank(attack):
+    scenario = Scenario.model_validate(
+        {
+            "nodes": 3,
+            "task": {"name": LOW_RANK_TASK},
+            "duration": {"seconds": 4},
+            "network": {"up_bytes_per_s": 1e5},
+            "adversary": {"attack": attack, "who": 1},
+        }
+    )
+    run = Simulation(scenario, Learners(scenario), EventLog(), lambda _: None)
+    states = []
+
+    async def script():
+        await run.script()
+        states.extend(host.node.state for host in run.world.hosts)
+
+    run.world.play(script)
+    assert [(state.mixes > 0, state.directions) for state in states] == [(True, None)] * 3

@@ -45,6 +45,12 @@ class Bounds(NamedTuple):
     usual_s: float
 
 
+def cycle_floor_s(config: NodeConfig, *, is_loop: bool) -> float:
+    """Return what `train.cycle_min_s` stands for, unless the budget chooses the cycle."""
+    is_quick = is_loop and config.train.is_auto("cycle_min_s")
+    return _LOOP_MIN_S if is_quick else config.train.cycle_min_s
+
+
 def asked_exchanges(config: NodeConfig) -> int:
     """Return the exchanges that even the shortest cycle must have room for."""
     return 1 if config.gossip.is_auto("exchanges_per_cycle") else config.gossip.exchanges_per_cycle
@@ -81,8 +87,7 @@ class Pace:
         # without cues, nothing but its count of steps would end a cycle
         self._is_loop = is_loop = is_loop and cues is not None
         is_auto = train.is_auto("cycle_target_s")
-        is_quick = is_loop and train.is_auto("cycle_min_s")
-        self.floor_s = self._least_s = _LOOP_MIN_S if is_quick else train.cycle_min_s
+        self.floor_s = self._least_s = cycle_floor_s(config, is_loop=is_loop)
         self._usual_s = self.floor_s if is_loop and is_auto else train.cycle_target_s
         # a run of so many cycles would get fewer steps from shorter ones
         self._is_free = is_auto and train.is_auto("cycle_min_s") and config.stop.cycles is None
