@@ -56,7 +56,7 @@ def request_work(asked: Asked, x: Vector, out: Bytes, rng: np.random.Generator) 
     out[shapes.basis_at] = asked.codes
     asked.bases[:] = bases = yield from basis.decoded(shapes, asked.codes)
     projection = yield from basis.projected(shapes, bases, x)
-    ranges = directions.ranges = directions.ranges or near.Ranges(projection)
+    ranges = directions.ranges
     blocks = out[shapes.blocks_at].view(near.REQUEST)
     for at in chunks(shapes.values, _CHUNK):
         if at.start:
@@ -93,7 +93,7 @@ def subtract(asked: Asked, reply: Bytes, end: Receiver, close: Callable[[], None
     shapes, ranges = asked.directions.shapes, asked.directions.ranges
     bases = list(asked.bases) or (yield from basis.decoded(shapes, asked.codes))
     flows = yield from _decoded(shapes, reply, end.norm)
-    if flows is not None and ranges is not None:
+    if flows is not None:
         blocks = _parts_of(shapes, reply)[0].view(near.REPLY)
         ranges.update(np.arange(len(blocks)), blocks)
         yield from _apply(shapes, bases, *flows, end, -1)

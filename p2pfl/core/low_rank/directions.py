@@ -7,7 +7,7 @@ update need not be kept. A node with privacy has no directions (`links/budget.py
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import numpy as np
 
@@ -15,10 +15,14 @@ from p2pfl.core.codecs import near
 from p2pfl.core.low_rank import basis
 from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import CHUNK, Vector
+from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.core.update.base import Delta
 
 _UNWANTED_MAX = 8
 """After so many other choices in a row, following the updates is not worth its time."""
+_RANGE_PER_UPDATE, _RANGE_LEAST = 10, 1e-6
+"""Two models are a few updates apart. Ranges that only learnt from replies would lag while updates
+grow, and the blocks that differ most would not flow."""
 _KEPT = np.float32(1e-5)
 """The share of the previous directions, which stay where an update has a lower rank."""
 
@@ -29,13 +33,14 @@ class Directions:
     Attributes:
         bases: orthonormal, (rank, long) for each matrix. The list is replaced, and never changed.
         is_current: whether they are those of the latest update, and that has moved a matrix.
-        ranges: of the near codec, for the projection; None before the first.
+        ranges: of the near codec, for the projection.
     """
 
     def __init__(self, shapes: Shapes, rng: np.random.Generator) -> None:
         self.shapes = shapes
         self.bases: list[Vector] = []
-        self.ranges: near.Ranges | None = None
+        self.ranges = near.Ranges(np.zeros(shapes.values, np.float32))
+        self.ranges.of_blocks[:] = _RANGE_LEAST
         self._rng = rng
         self._unwanted = 0
         self.is_current = False
@@ -49,12 +54,25 @@ class Directions:
         if self._unwanted > _UNWANTED_MAX:
             self.is_current = False
             return
-        shapes = self.shapes
-        before = self.bases or [
-            self._rng.standard_normal((shapes.rank, one.sides[1]), np.float32)
-            for one in shapes.matrices
-        ]
+        if not self.bases:  # random directions would not show the update's size
+            sides = [(self.shapes.rank, one.sides[1]) for one in self.shapes.matrices]
+            self.bases = [self._rng.standard_normal(shape, np.float32) for shape in sides]
+            yield from self._iterate(delta)
+        sizes, has_moved = yield from self._iterate(delta)
+        np.maximum(self.ranges.of_blocks, _RANGE_PER_UPDATE * sizes, out=self.ranges.of_blocks)
+        # updates of zero would keep the same directions for good, and no other would ever mix
+        self.is_current = has_moved
+
+    def _iterate(self, delta: Delta) -> Generator[None, None, tuple[Vector, bool]]:
+        """Take one power iteration.
+
+        Returns:
+            The update's rms in each block of its projection, and whether it has moved a matrix.
+        """
+        shapes, before = self.shapes, self.bases
         projection = yield from basis.projected(shapes, before, delta)
+        with np.errstate(all="ignore"):
+            squares = np.add.reduceat(np.square(projection), np.arange(0, shapes.values, BLOCK))
         factors = basis.factors_in(shapes, projection)
         for factor in factors:  # or the squares of small updates would underflow
             _normalise(factor)
@@ -69,8 +87,9 @@ class Directions:
             product += _KEPT * earlier
             bases.append(basis.orthonormalised(product, 1e-30))
             worked += product.size
-        # updates of zero would keep the same directions for good, and no other would ever mix
-        self.bases, self.is_current = bases, any(factor.any() for factor in factors)
+        self.bases = bases
+        sizes = np.sqrt(np.where(squares < np.inf, squares, 0) / BLOCK)
+        return sizes, any(factor.any() for factor in factors)
 
 
 def _normalise(values: Vector) -> None:
