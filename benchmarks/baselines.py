@@ -4,13 +4,14 @@ Ten simulated nodes have two classes of Fashion-MNIST (14 x 14) each. They train
 SGD at a constant rate, in steps of 5 ms on 16 samples. Each row doubles or halves its rate until
 that gains nothing on the tuning seed, and is then run on three other seeds. A reference with
 a number of steps takes so many for each exchange or round, and so sends the default's bytes.
+Only our gossip loses steps to the CPU time of its exchanges.
 
     own      accuracy of the nodes' own models, or of FedAvg's, over the last tenth of the run
     served   accuracy of the models that the nodes hand out at the end
 
 The parts are `shallow`, `deep`, `one_byte` and `long`. In `one_byte`, FedAvg trains the shallow
-network and rounds its changes to int8, with the default's bytes and with twice as many; it loses no
-step to its exchanges. `long` trains the deep network for 60 s at the default rate of 0.1, on the
+network and rounds its changes to int8, with the default's bytes and with twice as many.
+`long` trains the deep network for 60 s at the default rate of 0.1, on the
 exponential graph, and also by plain averaging, which is our gossip without its update rule. They
 need Debian's dataset-fashion-mnist.
 """
@@ -99,6 +100,7 @@ def run(
         topology=topology,
         task={"name": task, "partition": "classes:2", "learning_rate": rate},
         node=method.node_keys,
+        compute={"overhead": int(method in (DEFAULT, PLAIN))},
         duration={"seconds": seconds},
         measure={"model": "own", "samples": 20, **server},
     )

@@ -51,8 +51,8 @@ def test_a_private_configuration_reads_its_own_dump():
 
 
 def test_other_keys_cannot_be_auto():
-    with pytest.raises(ConfigError, match="cycle_min_s' is 'auto'"):
-        from_mapping({"train": {"cycle_min_s": "auto"}}, NodeConfig)
+    with pytest.raises(ConfigError, match="rest_s' is 'auto'"):
+        from_mapping({"train": {"rest_s": "auto"}}, NodeConfig)
 
 
 @pytest.mark.parametrize(

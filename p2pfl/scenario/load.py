@@ -183,15 +183,19 @@ def topology_rules(scenario: Scenario) -> list[Rule]:
 
 
 def common_config(scenario: Scenario) -> NodeConfig:
-    """`[node]` with the scenario's topology; a run by cycles does not rest, as with `--cycles`.
+    """`[node]` with the scenario's topology; a run by cycles is as one with `--cycles`.
+
+    That does not rest, and its cycles are never shortened.
 
     Raises:
         ConfigError: as `topology_rule`.
     """
     train = scenario.node.train
     changes: dict[str, Any] = {"topology": topology_rule(scenario).text}
-    if scenario.duration.cycles and not scenario.program and "rest_s" not in train.model_fields_set:
-        changes["train"] = train.model_copy(update={"rest_s": 0.0})
+    if scenario.duration.cycles and not scenario.program:
+        rest_s = train.rest_s if "rest_s" in train.model_fields_set else 0.0
+        kept = {"rest_s": rest_s, "cycle_min_s": train.cycle_min_s}
+        changes["train"] = train.model_copy(update=kept)
     return with_draws(scenario.node.model_copy(update=changes))
 
 

@@ -240,12 +240,6 @@ def test_k_is_always_between_one_and_the_most_allowed(cycles):
     assert isinstance(steps, int)
 
 
-def test_a_short_cycle_is_padded_to_the_minimum_duration():
-    assert pace(cycle_min_s=0.1).pause(0.03) == pytest.approx(0.07)
-    assert pace(cycle_min_s=0.1).pause(0.3) == 0
-    assert pace(cycle_min_s=0).pause(0.0) == 0
-
-
 # --- the pace of checkpoints ---------------------------------------------------------------------
 
 DAY_S = 86_400.0

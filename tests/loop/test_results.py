@@ -28,8 +28,8 @@ def vector(model):
 
 
 def test_a_table_of_options_keeps_the_defaults_of_its_other_keys(join):
-    config = join("a", np.ones(2), train={"momentum": 0})._session.thread.node.config
-    assert (config.train.momentum, config.train.cycle_min_s) == (0, 0.04)
+    node = join("a", np.ones(2), train={"momentum": 0})._session.thread.node
+    assert (node.config.train.momentum, node.pace.floor_s) == (0, 0.04)
     values = {"task": "t", "gossip": {"codec": "int8"}}
     assert config_from_options({"gossip": {"part": 0.5}}, values, where="").gossip.codec == "int8"
 

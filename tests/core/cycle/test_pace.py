@@ -49,7 +49,7 @@ def test_keys_that_are_set_take_precedence():
 @pytest.mark.parametrize("before", [0, 1, 9])
 @pytest.mark.parametrize("after", [0, 1, 2])
 def test_one_stall_decides_nothing(before, after):
-    assert plan([0.001] * before + [600] + [0.001] * after).training_s == 0.1
+    assert plan([0.001] * before + [600] + [0.001] * after).training_s == 0.04
 
 
 @pytest.mark.parametrize(("of_budget", "affords"), [(0.1, True), (0.9, False)])
@@ -102,3 +102,9 @@ def test_waiting_for_a_processor_takes_no_steps_from_a_cycle():
         return steps
 
     assert steps_beside(0.5) == steps_beside(0.0) == 10
+
+
+def test_a_short_cycle_is_padded_to_the_minimum_duration():
+    assert paced([], cycle_min_s=0.1)[0].pause_s(0.03) == pytest.approx(0.07)
+    assert paced([], cycle_min_s=0.1)[0].pause_s(0.3) == 0
+    assert paced([], cycle_min_s=0)[0].pause_s(0.0) == 0
