@@ -108,7 +108,7 @@ def parse() -> argparse.Namespace:
     add = parser.add_argument
     add("runners", nargs="*", metavar="RUNNER", help="to measure, even if they have run")
     add("--seconds", type=float, default=80, help="of training")
-    add("--rate", type=float, default=0.001, help="the learning rate")
+    add("--rate", type=float, default=0.003, help="the learning rate")
     add("--seed", type=int, default=301)
     add("--rounds", type=int, default=0, help="of FedAvg; by default it trains a third of the time")
     add("--against", default=RELEASE, metavar="COMMIT", help="the package of `release`")

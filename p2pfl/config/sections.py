@@ -46,7 +46,7 @@ class TrainConfig(WithAuto):
     cycle_min_s: NonNegative = Field(
         0.1,
         description="a shorter cycle waits, so that a small model does not flood the LAN; a peer's "
-        "exchange may end one after half of it. auto: 0.1, or 0.04 for a loop, and down to 0.02 "
+        "exchange may end one after half of it. auto: 0.1, or 0.04 for a loop, and down to 0.025 "
         "where a line is too slow for whole models",
     )
     steps_max: Count = Field(

@@ -25,6 +25,7 @@ from p2pfl.core.limits import StepController
 
 SHARE = 0.2
 _LOOP_MIN_S = 0.04
+_REQUESTS_SHARE = 0.8
 _CALLABLE_FROM = 0.5
 """Of two cycles that overlap, one then always ends in the second half of the other."""
 _AFTER_CALL = 1.25
@@ -92,7 +93,8 @@ class Pace:
         # a run of so many cycles would get fewer steps from shorter ones
         self._is_free = is_auto and train.is_auto("cycle_min_s") and config.stop.cycles is None
         # a peer admits only so many requests, and a probe may precede each exchange
-        self._shortest_s = 2 * asked_exchanges(config) / config.limits.requests_per_peer_per_s
+        allowed_per_s = _REQUESTS_SHARE * config.limits.requests_per_peer_per_s
+        self._shortest_s = 2 * asked_exchanges(config) / allowed_per_s
         self._steps_max = sys.maxsize if is_loop and train.is_auto("steps_max") else train.steps_max
         self._controller = StepController(train)
         self._costs = deque([0.0], _KEPT)
