@@ -2,7 +2,8 @@
 
 A cycle's *cost* is the CPU time of all that is no step: handing the update over, adding it, and the
 exchanges, whoever began them. A node trains for so long that this is `SHARE` of the cycle. A peer's
-call may end a cycle from its middle on, so no node spends more than twice that share.
+call may end a cycle from its middle on, so no node spends more than twice that share. Only robust
+mode may: attackers are never busy, so each honest refusal would give them more of the exchanges.
 
 Where small exchanges let it meet peers more often, the links choose the cycle (`links/budget.py`).
 
@@ -83,7 +84,10 @@ class Pace:
     ) -> None:
         self.work = Stopwatch(cpu_clock)
         self.step_s = self.line_s = self.often_s = 0.0
-        self._train = train = config.train
+        train = config.train
+        if train.steps_max == 1:  # a target cannot change such cycles, so no budget may count on it
+            train = train.model_copy(update={"cycle_target_s": "auto"})
+        self._train = train
         self._cues = cues
         # without cues, nothing but its count of steps would end a cycle
         self._is_loop = is_loop = is_loop and cues is not None
@@ -96,6 +100,7 @@ class Pace:
         allowed_per_s = _REQUESTS_SHARE * config.limits.requests_per_peer_per_s
         self._shortest_s = 2 * asked_exchanges(config) / allowed_per_s
         self._steps_max = sys.maxsize if is_loop and train.is_auto("steps_max") else train.steps_max
+        self._may_refuse = config.fault_model != "byzantine"
         self._controller = StepController(train)
         self._costs = deque([0.0], _KEPT)
         self._spent_before = self._answered = 0.0
@@ -201,7 +206,7 @@ class Pace:
 
     def busy_s(self, now: float) -> float:
         """Return for how long the budget has no room for a peer's exchange; else 0."""
-        if self._answered < _FREE_ANSWERS:
+        if self._answered < _FREE_ANSWERS or not self._may_refuse:
             return 0.0
         with_next_s = self._spent_s * (1 + 1 / self._answered)
         cycle_s = max(now - self._began, _CALLABLE_FROM * self._planned_s)

@@ -108,3 +108,13 @@ def test_a_short_cycle_is_padded_to_the_minimum_duration():
     assert paced([], cycle_min_s=0.1)[0].pause_s(0.03) == pytest.approx(0.07)
     assert paced([], cycle_min_s=0.1)[0].pause_s(0.3) == 0
     assert paced([], cycle_min_s=0)[0].pause_s(0.0) == 0
+
+
+@pytest.mark.parametrize(("fault_model", "refuses"), [("crash", True), ("byzantine", False)])
+def test_robust_mode_leaves_no_exchanges_to_attackers_by_being_busy(fault_model, refuses):
+    pace = Pace(NodeConfig(fault_model=fault_model))
+    pace.begin_cycle(0.0)
+    for _ in range(3):
+        pace.on_answer(1.0)
+        pace.work.seconds += 0.1
+    assert (pace.busy_s(0.05) > 0) == refuses
