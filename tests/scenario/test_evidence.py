@@ -19,7 +19,7 @@ from p2pfl.scenario.evidence import doubts, failures
 from p2pfl.scenario.output.progress import print_result
 from p2pfl.scenario.trace import Mark, Member
 from p2pfl.testing import Swarm
-from tests.scenario.test_programs import EXACT, ended, pull
+from tests.scenario.test_programs import EXACT, ONLY_STEPS, ended, pull
 from tests.scenario.traces import made, made_scenario
 
 
@@ -186,7 +186,8 @@ def test_a_stop_ends_a_sleep_and_a_start_waits_for_the_stop():
             time.sleep(rank)  # noqa: TID251
         pull(rank, world_size, steps=20 if rank else 100)
 
-    nodes = ended(slow, churn={"events": [{"at": 1, "stop": "n2"}, {"at": 1.5, "start": "n2"}]})
+    events = [{"at": 1, "stop": "n2"}, {"at": 1.5, "start": "n2"}]
+    nodes = ended(slow, compute=ONLY_STEPS, churn={"events": events})
     assert nodes.ended_s["n2"] == pytest.approx(4, abs=0.2)
 
 

@@ -24,6 +24,7 @@ from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.testing import Swarm, swarm  # noqa: F401 (the fixture)
 
 EXACT = {"step_s": 0.05, "jitter": 0}
+ONLY_STEPS = EXACT | {"overhead": 0}
 FILE = """
 import argparse
 import numpy as np
@@ -68,7 +69,7 @@ def scenario_file(folder):
 
 @pytest.mark.slow
 def test_programs_learn_from_each_other_and_end_at_their_own_speed():
-    nodes = ended(compute=EXACT | {"distribution": "factors", "factors": [1, 2]})
+    nodes = ended(compute=ONLY_STEPS | {"distribution": "factors", "factors": [1, 2]})
     assert nodes.accuracy == 1
     assert nodes.ended_s == pytest.approx({"n1": 1, "n2": 2}, abs=0.2)
     assert nodes.seconds == pytest.approx(2, abs=0.4)

@@ -37,7 +37,8 @@ def steps_between(nodes, since, until):
 @pytest.mark.parametrize("work", [QUADRATIC, "digits-numpy", loop], ids=["plain", "cues", "loop"])
 @pytest.mark.parametrize(("every_s", "step_s"), [(0.1, 0.02), (2, 0.02), (1, 0.4)])
 def test_a_starved_node_takes_its_share_of_the_steps_until_it_is_healed(work, every_s, step_s):
-    nodes = Swarm(work, 2, compute={"step_s": step_s, "jitter": 0}, node=NEVER_IDLE)
+    only_steps = {"step_s": step_s, "jitter": 0, "overhead": 0}  # answers would use the share too
+    nodes = Swarm(work, 2, compute=only_steps, node=NEVER_IDLE)
     nodes.run(1)
     nodes.starve("n2", cpu_share=0.2, every_s=every_s)
     nodes.run(10)
