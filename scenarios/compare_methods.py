@@ -16,7 +16,6 @@ def draw(nodes: int = 10, seconds: float = 2) -> Figure:
                 topology=graph,
                 task={"name": "digits-numpy", "partition": "classes:2"},
                 node={"preset": preset},
-                compute={"overhead": 0},  # methods are compared, and the server has none either
                 duration={"seconds": seconds},
                 measure={"model": "own", "fedavg": preset == "default", "samples": 20},
             )

@@ -9,6 +9,7 @@ Runs by epochs and lockstep are not charged.
 
 from __future__ import annotations
 
+from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
 from p2pfl.node import Node
@@ -24,21 +25,30 @@ _REST_OF_ANSWER_S = 1.7e-3
 """Not timed: all before the mixing begins, such as HTTP and the check of a signature."""
 
 
+def factor_of(given: float | None, config: NodeConfig) -> float:
+    """Return the given factor; without one, only our own gossip is charged.
+
+    A preset stands for a published method. It exchanges at every step, so the costs of our
+    implementation would decide each comparison with it.
+    """
+    return float(config.preset == "default") if given is None else given
+
+
 class Overhead:
     """Charges one node.
 
     Args:
-        factor: multiplies all costs.
+        factor: multiplies all costs; see `factor_of`.
 
     Attributes:
         idle_since: when the learner's latest steps ended, in virtual time.
         lost_s, queued_s: for how long the learner has waited for all work, and for the timed part.
     """
 
-    def __init__(self, node: Node, factor: float) -> None:
+    def __init__(self, node: Node, factor: float | None) -> None:
         self.idle_since = self.lost_s = self.queued_s = 0.0
         self._node = node
-        self._factor = factor
+        self._factor = factor = factor_of(factor, node.config)
         self._weights = weights = node.layout.size
         update_s, hand_over_s, rest_s = (
             factor * (cost.fixed_s + cost.weight_s * weights)

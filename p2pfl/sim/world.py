@@ -115,7 +115,7 @@ class World:
         learner: Callable[[int, int], Learner | Program] | None,
         step_s: Sequence[float] | NDArray[np.float64],
         jitter: float = 0.0,
-        overhead: float = 1.0,
+        overhead: float | None = None,
         conditions: Conditions | None = None,
         recorder: Recorder,
         signs: bool = False,

@@ -33,7 +33,6 @@ def test_the_preset_is_algorithm_1_of_lian_et_al(monkeypatch):
         task={"name": "quadratic", "learning_rate": rate},
         node=AD_PSGD,
         network={"latency_s": 0},
-        compute={"overhead": 0},
         duration={"seconds": 0.2},
     )
     trace = scenario.run().trace

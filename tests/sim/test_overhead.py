@@ -9,6 +9,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.cycle.pace import SHARE
 from p2pfl.core.events import Cycle
 from p2pfl.learning.simulated.quadratic import Quadratic
+from p2pfl.scenario.load import dump
 from p2pfl.sim.world import World
 from p2pfl.testing import Swarm
 from tests.loop.programs import Loops, join, meet
@@ -70,9 +71,20 @@ def test_steps_may_take_no_time():
 
 
 def test_a_scenario_of_tiny_steps_waits_for_its_cycles():
-    tables = {"compute": {"step_s": 1e-5}, "duration": {"cycles": 20}}
+    tables = {"compute": {"step_s": 1e-5, "overhead": 1}, "duration": {"cycles": 20}}
     nodes = Swarm("quadratic", 2, node={"preset": "ad-psgd"}, **tables)
     assert nodes.trace.cycles[-1].mean() >= 20
+
+
+def test_a_preset_is_charged_only_if_the_scenario_says_so():
+    tables = {"node": {"preset": "ad-psgd"}, "duration": {"seconds": 0.2}}
+    unset, free, charged = (
+        Swarm("quadratic", 2, compute=compute, **tables).trace
+        for compute in ({}, {"overhead": 0}, {"overhead": 1})
+    )
+    assert unset.event_hash == free.event_hash
+    assert charged.steps < free.steps / 2
+    assert dump(charged.scenario)["compute"] == {"overhead": 1}
 
 
 def test_a_loop_loses_the_time_too():

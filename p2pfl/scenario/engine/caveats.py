@@ -54,7 +54,7 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
     yield from _of_comparison(trace)
     # a program that gossips seals nothing
     is_free = any(one.epochs or (scenario.program and one.sealed) for one in trace.members.values())
-    if is_free and trace.engine == "virtual" and scenario.compute.overhead != 1:
+    if is_free and trace.engine == "virtual" and scenario.compute.overhead not in (None, 1):
         yield "compute.overhead does nothing in a run by epochs or in lockstep"
     if trace.engine != "virtual":
         if scenario.lean:

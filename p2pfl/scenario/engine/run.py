@@ -24,7 +24,7 @@ from p2pfl.scenario.load import topology_rules
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import Floats, NodeProgress, Presence, Progress, Trace
-from p2pfl.sim.overhead import LEAST_CYCLE_S
+from p2pfl.sim.overhead import LEAST_CYCLE_S, factor_of
 from p2pfl.sim.world import rng_for
 
 NODES_SHOWN = 16
@@ -73,7 +73,7 @@ class Run:
         self._show = show
         duration = scenario.duration
         cycles = duration.cycles or 1
-        least_s = cycles * scenario.compute.overhead * LEAST_CYCLE_S
+        least_s = cycles * factor_of(scenario.compute.overhead, scenario.node) * LEAST_CYCLE_S
         self._seconds = duration.seconds or max(expected_s(cycles, scenario.node, step_s), least_s)
         if not (duration.seconds or duration.cycles):
             self._seconds = math.inf

@@ -185,8 +185,11 @@ class Compute(Table):
     jitter: NonNegative = Field(
         0.1, le=10, description="sigma of the lognormal spread from job to job"
     )
-    overhead: NonNegative = Field(
-        1.0, le=1e3, description="multiplies the CPU time of gossip besides the steps; 0 is none"
+    overhead: NonNegative | None = Field(
+        None,
+        le=1e3,
+        description="multiplies the CPU time of gossip besides the steps; 0 is none. If left out "
+        "it is 1, or 0 with the preset ad-psgd",
     )
 
     @model_validator(mode="after")
