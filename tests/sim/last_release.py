@@ -31,8 +31,13 @@ _MOVED = {
     "p2pfl.lan import device": "p2pfl.machine import device",
     "_imports.install()": "",  # its import hook would change today's modules
     "node.announcements.items()": "()",  # it looks for nodes of 0.3, which no world has
+    "    Moments,\n": "",
+    "    SwapMoments,\n": "",
+    ", SwapMoments\n": "\n",
 }
 """What to replace in its sources, so that they find the shared modules where those are today."""
+_GONE = {name: type(name, (), {}) for name in ("Moments", "SwapMoments")}
+"""Messages that it names, but sends only to peers that announce them, as today's do not."""
 
 
 @cache
@@ -99,6 +104,7 @@ class _Importer:
         source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
         for old, new in _MOVED.items():
             source = source.replace(old, new)
+        vars(made).update(_GONE)
         exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
         if inner == "core.results.origin":  # its rules are its own, but a checkpoint holds this
             made.Origin = module(TODAY, inner).Origin

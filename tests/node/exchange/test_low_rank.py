@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from itertools import product
 
 import numpy as np
 import pytest
@@ -16,6 +18,7 @@ from p2pfl.node.status import describe
 from tests.node.exchange.drifting import Drifting, Noting
 from tests.node.sites import HOST, row
 from tests.node.swarm import virtual
+from tests.sim import last_release
 
 THIN = {"shared_bytes_per_s": 2.5e5}
 LAYOUT = Drifting(0).layout
@@ -115,6 +118,37 @@ async def test_a_peer_that_does_not_announce_low_rank_gets_none(swarm, peer):
     assert (
         share_of_low_rank(anna.transport.codecs(chloe.id) + boris.transport.codecs(chloe.id)) == 0
     )
+
+
+@pytest.mark.slow
+@virtual(**THIN)
+async def test_nodes_of_the_last_release_get_the_usual_exchanges_and_the_sum_is_kept(
+    swarm, monkeypatch
+):
+    if not last_release.is_available():
+        pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
+    options = {"gossip": {"catch_up_ratio": 0.0}}
+    anna, boris = ours = two(swarm, **options)
+    monkeypatch.setattr("tests.node.swarm.Node", partial(last_release.node_of, last_release.LAST))
+    older = [start(swarm, name, **options) for name in ("c3", "d4")]
+    nodes = [*ours, *older]
+    await asyncio.sleep(10)
+    for node in nodes:
+        node.state.can_initiate = lambda: False
+    await asyncio.sleep(3)
+    assert share_of_low_rank(anna.transport.codecs(boris.id)) > 0.8
+    assert share_of_low_rank(boris.transport.codecs(anna.id)) > 0.8
+    for new, old in product(ours, older):
+        assert share_of_low_rank(new.transport.codecs(old.id)) == 0
+        assert share_of_low_rank(old.transport.codecs(new.id)) == 0
+    now = asyncio.get_running_loop().time()
+    for node in nodes:
+        counters = node.recorder.counters
+        assert set(counters.initiator) - {"busy"} == {"flow"}
+        assert not counters.by_peer, "no fault of a peer"
+        assert not any(node.trust.reputation.points(peer.id, now) for peer in nodes)
+    trained = sum(0.1 + 1e-4 * node.state.own_steps * node.learner.way for node in nodes)
+    assert np.abs(swarm.vectors().sum(axis=0) - trained).max() < 1e-4
 
 
 # --- settings that it keeps to -------------------------------------------------------------------
