@@ -203,6 +203,7 @@ def test_private_nodes_learn_as_much_through_near_as_through_float32():
         gossip = {"codec": codec, "exchanges_per_cycle": 2}  # so both meet the same partners
         node = {"privacy": {"epsilon": 8, "steps": 100, "hours": 0}, "gossip": gossip}
         keys = {"partition": "dirichlet:0.5", "node": node, "duration": {"seconds": 12}}
+        keys["compute"] = {"overhead": 0}  # the codecs' costs differ, and would shift the cycles
         return [Swarm("digits-linear", 3, seed, **keys).trace.final_accuracy for seed in range(3)]
 
     near = accuracies("near")

@@ -181,7 +181,8 @@ def bias(momentum: float, *, corrects: bool = False, **compute: Any) -> float:
 
 
 def test_6_equal_speeds_end_at_the_mean_of_all_optima() -> None:
-    assert bias(0.9) < 0.11
+    """Without overhead, since a node that happens to answer more exchanges would be slower."""
+    assert bias(0.9, overhead=0) < 0.11
 
 
 @pytest.mark.slow
