@@ -109,6 +109,7 @@ def parse() -> argparse.Namespace:
     add("runners", nargs="*", metavar="RUNNER", help="to measure, even if they have run")
     add("--seconds", type=float, default=80, help="of training")
     add("--rate", type=float, default=0.003, help="the learning rate")
+    add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="for all nodes")
     add("--seed", type=int, default=301)
     add("--rounds", type=int, default=0, help="of FedAvg; by default it trains a third of the time")
     add("--against", default=RELEASE, metavar="COMMIT", help="the package of `release`")
@@ -131,7 +132,8 @@ def main() -> None:
     options = parse()
     logging.getLogger("p2pfl").setLevel(logging.ERROR)
     torch.set_num_threads(1)
-    results, plan = Results(options.results), Plan(options.seconds, options.rate, options.seed)
+    results = Results(options.results)
+    plan = Plan(options.seconds, options.rate, options.seed, keys=" ".join(options.set))
     _recipes.processes.prepare([plan.case])
     if not results.find(step := {"runner": "plain step"}):
         results.add(step, {"step_s": runners.plain_step_s(plan)})

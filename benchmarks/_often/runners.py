@@ -24,6 +24,7 @@ from _recipes.cases import Case
 from _recipes.processes import free_ports, node_options
 from _recipes.script import Script
 from _recipes.work import RECIPES
+from _shared.results import join_options
 from _shared.rounding import in_one_byte
 from safetensors.torch import load_file
 from torch import Tensor
@@ -44,6 +45,11 @@ class Plan(NamedTuple):
     rate: float
     seed: int
     step_s: float = 0.0
+    keys: str = ""
+
+    @property
+    def options(self) -> dict[str, Any]:
+        return join_options(self.keys.split())
 
     @property
     def case(self) -> Case:
@@ -152,7 +158,7 @@ def real(plan: Plan, *, by_epochs: bool = False) -> Figures:
     scorer, ports = Device(plan, 0), free_ports(DEVICES)
 
     def work(rank: int, meet: Callable[[], object]) -> Figures:
-        device, options = Device(plan, rank), node_options(rank, ports, folder)
+        device, options = Device(plan, rank), node_options(rank, ports, folder) | plan.options
         meet()
         with p2pfl.join("often", device.model, device.optimizer, **options) as swarm:
             meet()
@@ -178,7 +184,9 @@ def simulated(plan: Plan) -> Figures:
 
     def program(rank: int, world_size: int) -> Figures:
         device = devices[rank]
-        with p2pfl.join("often", device.model, device.optimizer, quiet=True) as swarm:
+        with p2pfl.join(
+            "often", device.model, device.optimizer, quiet=True, **plan.options
+        ) as swarm:
             return device.train_in(swarm, by_epochs=False)
 
     overhead = max(DEVICES / len(os.sched_getaffinity(0)), 1)
