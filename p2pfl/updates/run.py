@@ -27,6 +27,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import RunError
 from p2pfl.models.keeper import Keeper
+from p2pfl.models.trainers import key_of
 from p2pfl.node.components import Components
 from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
 from p2pfl.node.gossip_bridge import GossipBridge
@@ -438,7 +439,9 @@ class PlannedRun(SealedRun):
             self._end(found.given_up, has_given_up=True)
         course.on_wait(found.waiting)
         self.guests.observe(self.company.unplanned() if course.phase in BEFORE_END else set())
-        able = self.member.present - self.meetings.board.ahead().keys()
+        stated = self._sealing.ledger.present()
+        paused = {key_of(node) for node, one in stated.items() if one.is_paused}
+        able = self.member.present - self.meetings.board.ahead().keys() - paused
         self.stragglers.observe(
             able if course.phase is Phase.TRAINING else set(), self._node.clock()
         )

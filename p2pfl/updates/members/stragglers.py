@@ -41,7 +41,7 @@ class Stragglers:
         self._told: set[str] = set()
 
     def observe(self, able: Set[str], now: float) -> None:
-        """Take the keys of the members that are present, and do not await this one in a meeting."""
+        """Take the keys of the members that are present, and neither paused nor in a meeting."""
         # by name, since a member may lose its state at every start
         self.protected = {
             key
