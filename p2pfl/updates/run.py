@@ -239,6 +239,7 @@ class PlannedRun(SealedRun):
         anew. The thread that trains makes each call once `member.is_settled`.
         """
         member = self.member
+        self.progress.end(self.value)
 
         def send_next() -> None:
             if not member.has_stopped:

@@ -90,7 +90,9 @@ class TaskTrainer(Trainer):
         quota, progress = self._run.quota, self._run.progress
         if quota is not None:
             quota.count()
-        if (quota is None or quota.allows(progress.value())) and not self._run.stragglers.awaited():
+        if self._run.stragglers.awaited():
+            progress.pause()
+        elif quota is None or quota.allows(progress.value()):
             return 0.0
         if progress.unsent > 0 and self._sharing.is_update_due:
             with self._dropping_divergence():

@@ -41,6 +41,7 @@ class Pacing:
     def wait_for_stragglers(self) -> None:
         """Call within a step: a script may keep its graph from one batch to the next."""
         if self._run.stragglers.awaited():
+            self._run.progress.pause()
             self._wait(lambda: not self._run.stragglers.awaited(), self._own.share_in_step)
 
     def _wait(self, is_due: Callable[[], bool], share: Callable[..., None]) -> None:

@@ -108,7 +108,7 @@ class Trained(NamedTuple):
 class SwarmProgress:
     """The progress as one member sees it.
 
-    The thread that trains calls `count` and `drop`, the node's thread `follow`, and both may read.
+    The thread that trains calls all inputs but `follow`, which the node's does; both may read.
 
     Args:
         me: this member's key.
@@ -123,6 +123,7 @@ class SwarmProgress:
         self.latest_batches = 0
         self._me = me
         self._dropped = self._published = self._update_batches = 0
+        self._excused_until = self._ended_at = 0
         self._last_in_company: tuple[int, Mapping[str, Work]] = 0, {}
         self._last_value: tuple[object, int] = None, 0
         self.follow(work, 0)
@@ -147,6 +148,7 @@ class SwarmProgress:
         idle = own.idle_from, own.idle_until
         # Where each update spans much of the run, the progress jumps although nobody is absent.
         jump = own.reached * max(self._update_batches - 1, 0) // max(own.batches, 1)
+        jump, self._ended_at = max(jump, self._excused_until - own.reached), 0
         if is_one_step:
             jump = max(jump, (batches - 1) * DONE // own.plan)
         # in a very short run, a single step of another member is a long time
@@ -155,9 +157,24 @@ class SwarmProgress:
         self.trained = Trained(self.trained.batches + batches, self.value(batches), *idle)
         self.latest_batches = batches
 
+    def pause(self) -> None:
+        """Take note that this member waits for another, which may only seem to lag.
+
+        On a slow line the others have as much work on its way here as this member has for them.
+        The progress jumps when that arrives, and such a jump is no absence of this member.
+        """
+        own, batches = self.own, max(self._update_batches, self.unsent)
+        until = own.reached + own.reached * batches // max(own.batches, 1)
+        self._excused_until = max(self._excused_until, until)
+
+    def end(self, value: int) -> None:
+        """Take the progress at which this member stops; it may have jumped there after a pause."""
+        self._ended_at = min(value, self._excused_until)
+
     def drop(self) -> None:
         """Take note that the batches which no update has yet are lost."""
         self._dropped = self.trained.batches
+        self._excused_until = self._ended_at = 0
 
     # --- output ----------------------------------------------------------------------------------
 
@@ -165,10 +182,10 @@ class SwarmProgress:
     def own(self) -> Work:
         """This member's work, with the batches that its next update will have."""
         (own, _, published), trained = self._held, self.trained  # as `unsent`, but of one moment
-        if (unsent := trained.batches - max(published, self._dropped)) <= 0:
-            return own
-        batches = own.batches + unsent
-        return Work(own.seat, batches, *trained[1:], False, own.has_joined, own.attended)
+        if (unsent := trained.batches - max(published, self._dropped)) > 0:
+            batches = own.batches + unsent
+            own = Work(own.seat, batches, *trained[1:], False, own.has_joined, own.attended)
+        return own._replace(reached=self._ended_at) if self._ended_at > own.reached else own
 
     @property
     def unsent(self) -> int:
