@@ -74,6 +74,7 @@ class ScriptModel:
         self.edits: dict[str, Any] = {}
         self._aside: Aside | None = None  # None in gossip, where the node has the own weights
         self._synced: Vector | None = None  # what `sync` has given as arrays, until the next step
+        self._edits_before: dict[str, Any] | None = None  # as of `show_own`
         self._given = given
         self._learner = learner
         self._weights = cast("ModuleWeights", learner.weights)  # arrays are never set aside
@@ -125,8 +126,18 @@ class ScriptModel:
         self._weights.on_shown()
         return self.held()
 
+    def show_own(self) -> None:
+        """The own weights are the model to show; `put_back` undoes writes to them all the same."""
+        self._edits_before = self._learner.edits()
+        self._weights.on_shown()
+
     def put_back(self) -> None:
         """Undo `show`; what the script has written into buffers and local values stays."""
+        before, self._edits_before = self._edits_before, None
+        if before is not None and self._learner.edits():
+            with self._weights.keeping_writes():
+                self._learner.load(self._node.state)
+            self.edits = before
         if self.holds is Holds.SHOWN:
             self._write_own()
             self._hold(Holds.OWN)
@@ -177,6 +188,7 @@ class ScriptModel:
 
     def _hold(self, holds: Holds) -> None:
         self.holds, self._aside, self.keeps_edits = holds, None, False
+        self._edits_before = None
 
     def _write_own(self) -> None:
         shown, weights = self.shown, self._weights

@@ -138,6 +138,16 @@ def test_an_edit_of_shared_weights_outlasts_an_evaluation_unless_it_is_made_insi
 
 
 @virtually
+def test_an_edit_inside_an_evaluation_of_the_own_model_is_undone_too(loops):
+    net, swarm, _ = pair(loops)
+    net.edited.data += 1
+    with swarm.mixed("latest"):
+        assert net.edited.item() == 1
+        net.edited.data += 10
+    assert net.edited.item() == 1
+
+
+@virtually
 def test_an_earlier_model_comes_with_its_local_values_and_leaves_with_them(loops):
     net, swarm, peer = pair(loops)
     peer.close()

@@ -151,11 +151,14 @@ class GossipLoop(Loop):
         self._model.redo_edits()
         return latest
 
-    def result(self, model: str | None) -> Any:
-        """See `Loop`."""
-        return self.show(model)
-
     def show(self, model: str | None) -> Any:
+        """See `Loop`."""
+        shown = self.result(model)
+        if self._shown is None and self._thread.is_running:
+            self._model.show_own()
+        return shown
+
+    def result(self, model: str | None) -> Any:
         """See `Loop`."""
         if model is not None and not self._thread.is_running:
             raise ConfigError(
@@ -189,7 +192,7 @@ class GossipLoop(Loop):
     def show_to_trainer(self) -> None:
         """Show the mean until `put_back`, which keeps what the trainer's hooks write meanwhile."""
         if not self._model.keeps_edits:  # a checkpoint gets the model that was just validated
-            self.show(MEAN)
+            self.result(MEAN)
             self._model.keeps_edits = self._shown is not None
 
     def put_back(self) -> None:
