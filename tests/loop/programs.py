@@ -48,7 +48,7 @@ def virtually(test):
 class Loops:
     """A world whose hosts are made when a program first runs on them, by their name."""
 
-    def __init__(self, seed=0, conditions=None, events=None, signs=False):
+    def __init__(self, seed=0, conditions=None, events=None, signs=False, overhead=1.0):
         self.exits = ExitStack()
         self._runtimes = {}
         self.events = Events() if events is None else events
@@ -59,6 +59,7 @@ class Loops:
             learner=None,
             step_s=(),
             jitter=0.1,
+            overhead=overhead,
             conditions=conditions,
             recorder=self.events,
             signs=signs,

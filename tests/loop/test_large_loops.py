@@ -87,7 +87,7 @@ def test_a_flow_reaches_the_model_at_its_next_step(size):
 @pytest.mark.parametrize("size", [SIZES["small"], SIZES["lean"]])
 @pytest.mark.parametrize("evaluates", [False, True])
 def test_no_step_and_no_end_waits_for_a_peer_in_a_long_step_or_an_evaluation(size, evaluates):
-    loops = Loops()
+    loops = Loops(overhead=0)  # so that all time beyond a step is a wait for the peer
 
     def seconds(call):
         began = loops.world.loop.time()

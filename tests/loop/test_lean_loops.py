@@ -78,7 +78,9 @@ def test_two_loops_meet_between_their_optima(mishap):
             assert (swarm._session.learner._copy._delta is None) == (mishap != "cast")
         return model.float()
 
-    for model in Loops().together(a=lambda: program(1, mishap), b=lambda: program(3, None)):
+    # corrections do not cancel exactly after a mishap, and what remains depends on the timing
+    loops = Loops(overhead=0)
+    for model in loops.together(a=lambda: program(1, mishap), b=lambda: program(3, None)):
         torch.testing.assert_close(model[0].weight, 2 * PATTERN, atol=0.15, rtol=0)
         assert model[1].running_var.tolist() == pytest.approx([9] * 4, abs=0.1)
 

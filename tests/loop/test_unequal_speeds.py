@@ -8,7 +8,8 @@ import pytest
 import p2pfl
 from p2pfl.testing import Swarm
 
-COMPUTE = {"step_s": 0.1, "distribution": "factors", "factors": [1, 15], "jitter": 0}
+# without overhead, each step that is missing is a wait
+COMPUTE = {"step_s": 0.1, "distribution": "factors", "factors": [1, 15], "jitter": 0, "overhead": 0}
 
 
 def steps_by_seconds(targets, *, hangs_at=np.inf, **options):
