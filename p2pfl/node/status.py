@@ -292,7 +292,7 @@ def _link(node: Components, peer: str) -> str:
     link = node.state.times.known(peer)
     if link is None or link.choice is None or link.choice[:2] == ("float32", 1):
         return ""
-    codec, share, basis, cycle_s = link.choice
+    codec, share, basis, cycle_s, rank = link.choice
     if basis in _REASONS:
         why = _REASONS[basis]
     elif basis is Basis.RATE_LIMIT and link.rate_limit < math.inf:
@@ -301,7 +301,8 @@ def _link(node: Components, peer: str) -> str:
         rate = node.state.times.rate(peer)
         why = f"the link moves {size_text(rate)}/s" if rate < math.inf else "not measured yet"
     if cycle_s:
-        return f"{codec}, every {max(cycle_s, node.state.cycle_s):.2g} s: {why}"
+        what = f"{codec} {rank}" if rank else codec
+        return f"{what}, every {max(cycle_s, node.state.cycle_s):.2g} s: {why}"
     return f"{codec}, {100 * share:.3g} %: {why}"
 
 

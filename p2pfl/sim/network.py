@@ -296,7 +296,8 @@ class Network:
             finish(response.mixing)
             reply = response.packet
             if type(packet.body) is Exchange and (payload := payload_of(reply.body)) is not None:
-                target.on_exchange(payload, False)
+                shapes = packet.body.payload.shapes  # the cost of an answer depends on their rank
+                target.on_exchange(replace(payload, shapes=shapes) if shapes else payload, False)
         late_s = target.reply_delay(packet) if target.reply_delay is not None else 0.0
         if late_s > 0:
             self.loop.call_later(late_s, self._reply, call, reply, context=target.context.variables)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Encoded
+from p2pfl.core.links.budget import RANK
 from p2pfl.core.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
 from p2pfl.node import Node
 from p2pfl.node.gossip_mode import GossipMode
@@ -72,7 +73,10 @@ class Overhead:
             return
         cost = CODECS.get(sent.codec, CODECS["int8"])  # a user's codec is not known
         timed_s = REQUEST_S if is_request else ANSWER_S
-        timed_s += cost.fixed_s + cost.value_s * sent.size + cost.weight_s * self._weights
+        timed_s += cost.fixed_s + cost.value_s * sent.size
+        if sent.shapes:  # four times the rank takes about twice the time
+            rank = sent.shapes[0]
+            timed_s += cost.weight_s * self._weights * (rank / RANK) ** 0.5
         if node.state.cues is not None:
             moved = self._weights if cost.weight_s else sent.size
             timed_s += FLOW.fixed_s + FLOW.value_s * moved

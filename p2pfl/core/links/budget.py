@@ -3,7 +3,8 @@
 Nodes with unlike data gain more from meeting often than from mixing exactly. Each kind of exchange
 gets the shortest cycle that the node's steps, its processor's share, the round trip and the line
 allow, and the kind that then mixes the most in a second is sent. Where that is the model as it is,
-nothing is gained, and the node keeps its usual cycle (`link_policy.py`).
+nothing is gained, and the node keeps its usual cycle (`link_policy.py`). Where it is low rank and
+the line is not the limit, the rank rises to fill it: a large model drifts in many directions.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from p2pfl.core.low_rank.shapes import Shapes, shapes_of
 from p2pfl.core.parameters import Layout
 
 RANK = 12
-"""Half of it loses long runs, and twice as much gains little even with 40 classes."""
+"""The least. Half of it loses long runs."""
+_HIGHER_RANKS = 24, 48
 LINE_SHARE = 0.5
 """Of a link's rate, for the exchanges that a node begins; it answers about as many."""
 _LOW_RANK_WORTH = 0.6
@@ -38,10 +40,16 @@ class _Kind(NamedTuple):
 
 
 class Budget:
-    """The budget of a model that has these shapes at `RANK`, and so many exchanges a cycle."""
+    """The budget of a model with so many exchanges a cycle.
 
-    def __init__(self, shapes: Shapes, exchanges: int = 1) -> None:
-        self.shapes, size = shapes, shapes.size
+    Attributes:
+        ranks: the model's shapes at each rank that it may use; `shapes` are those at `RANK`.
+    """
+
+    def __init__(self, ranks: dict[int, Shapes], exchanges: int = 1) -> None:
+        self.ranks = ranks
+        self.shapes = shapes = ranks[RANK]
+        size = shapes.size
         self._line_share = LINE_SHARE / exchanges
         self._kinds = [
             _Kind(codec, worth, nbytes + _HEADER_BYTES, cycle_cost_s(codec, size))
@@ -60,11 +68,11 @@ class Budget:
         """
         exact, *compressed = self._kinds
         if not rate:
-            return Choice(LOW_RANK, 1.0, Basis.LINK_RATE, bounds.least_s)
+            return Choice(LOW_RANK, 1.0, Basis.LINK_RATE, bounds.least_s, RANK)
         rate *= self._line_share
         flight_s = latency_s / 2  # two exchanges may be in flight, and the usual cycle has two
         usual_s = max(bounds.usual_s / 2, flight_s, exact.nbytes / rate, exact.cost_s / SHARE)
-        best, most = None, exact.worth / usual_s
+        best, best_s, most = None, usual_s, exact.worth / usual_s
         for kind in compressed:
             waits = {
                 Basis.STEPS: bounds.least_s,
@@ -75,8 +83,13 @@ class Budget:
             waits[Basis.PROCESSOR] = kind.cost_s / SHARE
             basis = max(waits, key=waits.__getitem__)
             if kind.worth / waits[basis] > most:
-                best, most = Choice(kind.codec, 1.0, basis, cycle_s), kind.worth / waits[basis]
-        return best
+                best, best_s = Choice(kind.codec, 1.0, basis, cycle_s), waits[basis]
+                most = kind.worth / best_s
+        if best is None or best.codec != LOW_RANK:
+            return best
+        line_s = {rank: (one.nbytes + _HEADER_BYTES) / rate for rank, one in self.ranks.items()}
+        rank = max((one for one in line_s if line_s[one] <= best_s), default=RANK)
+        return best._replace(cycle_s=max(best.cycle_s, line_s[rank]), rank=rank)
 
 
 def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
@@ -86,7 +99,7 @@ def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
     """
     if config.gossip.codec != AUTO or config.gossip.part < 1 or config.is_private:
         return None
-    shapes = shapes_of(layout, RANK)
-    if shapes is None or 2 * shapes.nbytes > round_trip_nbytes(NEAR, layout.size):
-        return None
-    return Budget(shapes, asked_exchanges(config))
+    most_bytes = round_trip_nbytes(NEAR, layout.size) / 2
+    found = (shapes_of(layout, rank) for rank in (RANK, *_HIGHER_RANKS))
+    ranks = {one.rank: one for one in found if one is not None and one.nbytes <= most_bytes}
+    return Budget(ranks, asked_exchanges(config)) if RANK in ranks else None

@@ -31,7 +31,7 @@ CODECS = {
     LOW_RANK_FLOW: Cost(1e-3, weight_s=5.5e-9),
 }
 """What one end of an exchange adds to those, by the codec that it sends. A codec whose flow moves
-the whole model, whatever its payload, has a `weight_s`."""
+the whole model, whatever its payload, has a `weight_s`; those of low rank are for rank 12."""
 FLOW = Cost(0.27e-3, value_s=1.2e-9)
 """For taking a flow into a learner with cues."""
 

@@ -55,12 +55,14 @@ class Choice(NamedTuple):
 
     Attributes:
         cycle_s: the time between such exchanges, if the budget has chosen it (`budget.py`).
+        rank: of a low-rank exchange.
     """
 
     codec: str
     share: float
     basis: Basis
     cycle_s: float = 0.0
+    rank: int = 0
 
 
 def choose(size: int, budget_bytes: float, rate_bytes_per_s: float) -> tuple[str, float]:

@@ -7,6 +7,7 @@ update need not be kept. A node with privacy has no directions (`links/budget.py
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Generator, Iterator
 
 import numpy as np
@@ -18,6 +19,8 @@ from p2pfl.core.parameters import CHUNK, Vector
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.core.update.base import Delta
 
+_CHOICES_KEPT = 3
+"""The lowest rank of so many choices holds, since the next partner may have the slowest link."""
 _UNWANTED_MAX = 8
 """After so many other choices in a row, following the updates is not worth its time."""
 _RANGE_PER_UPDATE, _RANGE_LEAST = 10, 1e-6
@@ -42,12 +45,24 @@ class Directions:
         self.ranges = near.Ranges(np.zeros(shapes.values, np.float32))
         self.ranges.of_blocks[:] = _RANGE_LEAST
         self._rng = rng
+        self._wanted = deque([shapes], _CHOICES_KEPT)
         self._unwanted = 0
         self.is_current = False
 
-    def on_choice(self, *, is_wanted: bool) -> None:
-        """Record whether low rank was chosen; on a thin line, many updates lie between choices."""
-        self._unwanted = 0 if is_wanted else self._unwanted + 1
+    def on_choice(self, wanted: Shapes | None) -> None:
+        """Record a choice of low rank or of none; on a thin line, those are many updates apart."""
+        self._unwanted = 0 if wanted else self._unwanted + 1
+        if wanted:
+            self._wanted.append(wanted)
+
+    def for_next_update(self) -> Directions:
+        """Return these directions, or new ones if the rank changes; open exchanges keep theirs."""
+        shapes = min(self._wanted, key=lambda one: one.rank)
+        if shapes is self.shapes:
+            return self
+        changed = Directions(shapes, self._rng)
+        changed._wanted = self._wanted
+        return changed
 
     def follow(self, delta: Delta) -> Iterator[None]:
         """Turn the bases towards an update, (d,) float32."""

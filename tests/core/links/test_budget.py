@@ -56,3 +56,11 @@ def test_a_private_node_has_no_budget():
 )
 def test_a_model_that_gains_little_has_no_budget(layout):
     assert budget_of(NodeConfig(), layout) is None
+
+
+def test_the_rank_rises_while_the_line_has_room_in_the_cycle_that_the_processor_allows():
+    budget = budget_of(NodeConfig(), layout_of((512, 4608), (512, 4608)))
+    choices = [budget.choose(rate, 0.002, FREE) for rate in (1e5, 6e5, 2e6)]
+    assert [one.rank for one in choices] == [12, 24, 48]
+    for choice, rate in zip(choices, (1e5, 6e5, 2e6), strict=True):
+        assert budget.ranks[choice.rank].nbytes / choice.cycle_s <= LINE_SHARE * rate

@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl.core.low_rank import basis
 from p2pfl.core.low_rank.directions import Directions
+from p2pfl.core.low_rank.shapes import shapes_of
 from tests.core.low_rank.layouts import LAYOUTS, SMALL, divided, layout_of
 from tests.core.world import normal, run_all
 
@@ -106,6 +107,17 @@ def test_updates_are_followed_until_the_budget_keeps_choosing_otherwise():
     assert directions.is_current, "an exchange may take many cycles"
     for is_wanted in (False, True):
         for _ in range(9):
-            directions.on_choice(is_wanted=is_wanted)
+            directions.on_choice(directions.shapes if is_wanted else None)
         run_all(directions.follow(update))
         assert directions.is_current == is_wanted
+
+
+def test_the_rank_falls_at_once_and_rises_only_after_three_choices():
+    layout = layout_of((200, 300))
+    low, high = (shapes_of(layout, rank) for rank in (12, 48))
+    directions, ranks = Directions(low, np.random.default_rng(0)), []
+    for wanted in (high, high, high, low, high):
+        directions.on_choice(wanted)
+        directions = directions.for_next_update()
+        ranks.append(directions.shapes.rank)
+    assert ranks == [12, 12, 48, 12, 12]

@@ -55,7 +55,7 @@ async def test_a_thin_line_gets_low_rank_in_short_cycles_and_the_status_says_why
     assert share_of_low_rank(anna.transport.codecs()) > 0.9
     assert np.median(periods_s(swarm)) < 0.1
     what, why = row(anna, boris)["link"].split(": ")
-    assert what.startswith("low-rank, every 0.0")
+    assert what.startswith("low-rank 12, every 0.0")
     assert why.startswith("the link moves")
 
 
@@ -66,7 +66,7 @@ async def test_low_rank_goes_on_where_one_exchange_takes_many_cycles(swarm):
     codecs = anna.transport.codecs()
     assert anna.progress.cycles > 10 * len(codecs)
     assert share_of_low_rank(codecs[-5:]) == 1
-    assert float(row(anna, boris)["link"].split()[2]) > 1, "the status has the exchanges' period"
+    assert float(row(anna, boris)["link"].split()[3]) > 1, "the status has the exchanges' period"
 
 
 @pytest.mark.slow
