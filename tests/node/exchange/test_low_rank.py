@@ -48,7 +48,7 @@ def apart(anna, boris):
     return np.linalg.norm(anna.state.x - boris.state.x)
 
 
-@virtual(**THIN)
+@virtual(shared_bytes_per_s=1.5e5)  # on `THIN`, the processor is as much of a limit
 async def test_a_thin_line_gets_low_rank_in_short_cycles_and_the_status_says_why(swarm):
     anna, boris = two(swarm)
     await asyncio.sleep(3)
