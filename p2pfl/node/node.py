@@ -43,6 +43,7 @@ from p2pfl.node.members.roll_call import RollCall
 from p2pfl.node.mode import Mode, ModeInputs, Script
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.experiments import Experiments, first_experiment
+from p2pfl.node.peers.first_weights import FirstWeights
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
@@ -268,6 +269,7 @@ class Node:
         self.trainer = self.mode.trainer
         if learner.plan is not None:
             self.experiments.on_run(config.stop.members or 1)
+            self.rpc.first_weights.end()
         self.rpc.announced |= self.mode.capabilities
         self._build_what_calls_the_mode()
         self._lifetime = Lifetime(
@@ -412,6 +414,9 @@ class Node:
             trust=self.trust,
             incompatible=self.incompatible,
             experiments=self.experiments,
+            first_weights=FirstWeights(
+                self.learner, experiment, self.state, self.peers, self.clock, limit=limit
+            ),
             status=self.status,
             learner=self.learner,
             throttle=self.throttle,
@@ -586,6 +591,7 @@ class Node:
         inputs = replace(self._mode_inputs, script=Script(stop, lock, post))
         self.mode = self._make_mode(self, inputs)
         self.experiments.on_run(stop.members or 1)
+        self.rpc.first_weights.end()
         self._lifetime.mode_changed.set()
         self.rpc.announced |= self.mode.capabilities
         self.responder.handlers |= self.mode.handlers

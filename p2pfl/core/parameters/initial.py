@@ -1,13 +1,16 @@
-"""Tells newly initialised weights from trained ones, as far as their values show it."""
+"""Tells new weights from trained ones, and from another draw, as far as their values show it."""
 
 from __future__ import annotations
 
 import math
 
+import numpy as np
+
 from p2pfl.core.parameters import Layout, Vector
 
 UNRELATED = 0.5
 """A model at this share of another's norm is unrelated to it, and their average is neither."""
+_MARK_BITS, _MARKED_VALUES = 64, 1 << 16
 
 
 def trained_arrays(layout: Layout, weights: Vector) -> int:
@@ -30,3 +33,21 @@ def trained_arrays(layout: Layout, weights: Vector) -> int:
             is_drawn = bool(matrices) and matrices[-1] and max(-low, high) <= bound
             vectors.append(low == high or is_drawn)
     return (vectors or matrices).count(False)
+
+
+def mark_of(layout: Layout, weights: Vector) -> int | None:
+    """Return 64 bits that tell one draw of first weights from another; None without matrices.
+
+    Each is the sign of a sum of weights, so a few steps or another processor change few of them.
+    """
+    sums = np.zeros(_MARK_BITS)
+    for array in layout.views(weights).values():
+        if array.ndim > 1:
+            values = array.ravel()[:_MARKED_VALUES]
+            sums += np.bincount(np.arange(values.size) % _MARK_BITS, values, _MARK_BITS)
+    return int.from_bytes(np.packbits(sums > 0).tobytes()) if sums.any() else None
+
+
+def are_unrelated(mark: int, other: int) -> bool:
+    """Whether two marks are of independent draws, which differ in 32 ± 4 of their bits."""
+    return (mark ^ other).bit_count() > _MARK_BITS // 4

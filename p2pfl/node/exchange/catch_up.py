@@ -61,6 +61,8 @@ class Puller:
     def __post_init__(self) -> None:
         self._has_resumed = self.state.age > 0
         self.state.before_replacement.append(self._tell_of_restore)
+        self.rpc.first_weights.is_linked = self.is_linked
+        self.rpc.first_weights.on_waiting = self._drop_parts
         self.uploads = Uploads(
             state=self.state,
             reachability=self.peers.reachability,
@@ -90,10 +92,15 @@ class Puller:
         """Begin the download that an exchange showed to be due. Call this periodically."""
         if self.state.catching_up.is_fetching:
             return
-        if self._download and self.state.mixes > self._mixes_at_download:
-            self.download.drop()  # a node that mixes is no longer behind
+        if self.state.mixes > self._mixes_at_download:
+            self._drop_parts()  # a node that mixes is no longer behind
+        self.rpc.first_weights.tick(self._pull_candidates)
         if older := self.state.catching_up.take_older():
             self.spawn(self.catch_up(*older), name="catch up")
+
+    def _drop_parts(self) -> None:
+        if self._download:
+            self._download.drop()
 
     def _tell_of_restore(self, age: int, cause: Cause) -> None:
         """Say why the training so far is gone; a node that has just begun has lost none."""

@@ -48,7 +48,8 @@ async def pull(
     model = result.body
     if result.failure is not None or not isinstance(model, Model) or model.payload is None:
         return None, result.seconds
-    return None if rpc.trust.is_blocked(peer) or rpc.shuns(peer) else model, result.seconds
+    is_shunned = rpc.trust.is_blocked(peer) or rpc.shuns(peer) or rpc.first_weights.differs(peer)
+    return None if is_shunned else model, result.seconds
 
 
 class Download:

@@ -204,6 +204,7 @@ class Responder:
             return blocked
         self.rpc.settings.on_packet(packet)
         self.rpc.experiments.on_packet(packet)
+        self.rpc.first_weights.on_packet(packet)
         if isinstance(body, Pull):
             if self.rpc.is_apart(sender):
                 return Refused(Reason.SUSPENDED, "this node has other settings or another run")

@@ -68,6 +68,7 @@ from p2pfl.errors import (
     WireError,
 )
 from p2pfl.node.peers.experiments import Experiments
+from p2pfl.node.peers.first_weights import FirstWeights
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.peer_settings import PeerSettings
 from p2pfl.node.peers.shared_status import SharedStatus
@@ -178,6 +179,7 @@ class Rpc:
     rest: Rest
     incompatible: Incompatible
     experiments: Experiments
+    first_weights: FirstWeights
     status: SharedStatus | None
     recorder: Recorder
     transport: Transport
@@ -206,7 +208,7 @@ class Rpc:
             self.learner, self.peers, self.recorder, self.config.limits.max_peers
         )
         self.announced |= Capability.EXPERIMENTS.value
-        self.weights_riders.append(self.experiments)
+        self.weights_riders += [self.experiments, self.first_weights]
         if not self.learner.has_data:
             self.announced |= Capability.NO_DATA.value
         if self.state.robust is not None:
@@ -309,7 +311,8 @@ class Rpc:
     def is_apart(self, peer: str) -> bool:
         """Return whether no weights may go to a member or come from it."""
         is_of_other_run = self.is_of_other_run is not None and self.is_of_other_run(peer)
-        return is_of_other_run or self.has_other_settings(peer) or self.shuns(peer)
+        is_unrelated = self.shuns(peer) or self.first_weights.differs(peer)
+        return is_of_other_run or self.has_other_settings(peer) or is_unrelated
 
     def mixing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these members without those that are apart."""

@@ -1,0 +1,170 @@
+"""Lets loops that have drawn different first weights go on from those of one member.
+
+The average of unrelated networks has smaller weights in every layer, and a deep one then learns
+nothing. So a loop that begins from new weights states their *mark*, and nodes with unrelated marks
+do not mix. One of the two gives way: it takes the other's mark, and keeps an age of 0 until it has
+copied a model like any newcomer. A member without data takes the first mark that it hears of.
+
+A model that has trained for a while never gives way, and two such models are averaged. Marks are
+not stored. A node without one, such as a task, a restarted loop or p2pfl 0.17, mixes with all.
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.replica import Cause
+from p2pfl.core.generations import generation_of
+from p2pfl.core.limits import put_bounded
+from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.parameters.initial import are_unrelated, mark_of
+from p2pfl.core.results.experiment import Experiment
+from p2pfl.core.results.provenance import SETTLING_STEPS
+from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.messages import Body, Packet
+from p2pfl.ports import Clock, Learner
+from p2pfl.support.text import printable
+
+log = logging.getLogger(__name__)
+
+_EXTENSION = "first"
+_FORMAT = struct.Struct("<QQ?")
+_SETTLING_S = 60.0
+"""A loop with fast steps takes `SETTLING_STEPS` before it has found its peers."""
+_OLDER, _FAR_OLDER = 2.0, 2.5
+"""Between these ratios of age, either node gives way. Each sees the other's age late, so with one
+ratio both might wait for the other."""
+
+
+class _Stated(NamedTuple):
+    """What a node says of its model; a settled one no longer gives way."""
+
+    mark: int
+    age: int
+    is_settled: bool
+
+    def gives_way_to(self, other: _Stated) -> bool:
+        """Whether this model is to be replaced by an unrelated one."""
+        if self.is_settled or not other.age:
+            return False
+        if other.is_settled or other.age > _OLDER * self.age:
+            return True
+        return other.mark < self.mark and self.age <= _FAR_OLDER * other.age
+
+
+class FirstWeights:
+    """The `Rider` that states a node's mark, and heeds those of its peers.
+
+    Args:
+        experiment: in which the node starts.
+        limit: how many peers are remembered.
+
+    Attributes:
+        is_linked: returns whether the topology lets this node fetch a member's model.
+        on_waiting: is called when the node begins to wait for another model.
+    """
+
+    def __init__(
+        self,
+        learner: Learner,
+        experiment: Experiment,
+        state: GossipState,
+        table: PeerTable,
+        clock: Clock,
+        *,
+        limit: int,
+    ) -> None:
+        self.is_linked: Callable[[str], bool] = lambda peer: True
+        self.on_waiting: Callable[[], None] = lambda: None
+        self._state, self._table, self._clock, self._limit = state, table, clock, limit
+        # in robust mode nobody takes one member's word, and some staleness rules never catch up
+        self._is_used = state.robust is None and state.staleness.catch_up_ratio > 0
+        is_drawn = learner.is_loop and not state.age and experiment.loaded == 0
+        self._own = mark_of(learner.layout, state.x) if is_drawn and self._is_used else None
+        self._wanted: int | None = None
+        self._has_data = learner.has_data
+        self._settled_at = clock() + _SETTLING_S
+        self._peers: dict[str, _Stated] = {}
+        state.before_replacement.append(self._before_replacement)
+
+    def end(self) -> None:
+        """State nothing from now on, since a run by epochs chooses its first weights itself."""
+        self._is_used, self._own = False, None
+        self._wait_for(None)
+
+    def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
+        """Return what a packet to a member is to carry; `request` is what `body` answers."""
+        if (own := self._stated()) is None:
+            return {}
+        if request is None:
+            is_read = self._table.supports(peer, Capability.EXPERIMENTS)
+        else:
+            is_read = bool(request.capabilities & Capability.EXPERIMENTS)
+        return {_EXTENSION: _FORMAT.pack(*own)} if is_read else {}
+
+    def on_packet(self, packet: Packet) -> None:
+        """Read a packet, before it is decided whether its weights may be used."""
+        data = packet.extensions.get(_EXTENSION, b"")
+        if len(data) != _FORMAT.size or not self._is_used:
+            self._peers.pop(packet.sender, None)
+            return
+        theirs, own = _Stated(*_FORMAT.unpack(data)), self._stated()
+        put_bounded(self._peers, packet.sender, theirs, self._limit)
+        if self._state.catching_up.is_fetching or self._wanted is not None:
+            return
+        if own is None:
+            gives_way = bool(theirs.age) and not (self._has_data or self._state.age)
+        else:
+            gives_way = are_unrelated(own.mark, theirs.mark) and own.gives_way_to(theirs)
+        if not (gives_way and self.is_linked(packet.sender)):
+            return
+        if self._has_data:
+            name = printable(packet.name)
+            log.info("the members' first weights differ, so this one takes the model of %s", name)
+        self._wait_for(theirs.mark)
+
+    def differs(self, node: str) -> bool:
+        """Whether no weights may go to a member or come from it, until one of the two gives way."""
+        theirs = self._peers.get(node)
+        if theirs is None or (own := self._stated()) is None:
+            return False
+        return are_unrelated(own.mark, theirs.mark) and not (own.is_settled and theirs.is_settled)
+
+    def tick(self, sources: Callable[[], Iterable[str]]) -> None:
+        """Have the wanted model fetched, or keep the own one if none of these peers has that."""
+        if self._wanted is None:
+            return
+        stated = ((self._peers.get(node), node) for node in sources())
+        offers = [(one.age, node) for one, node in stated if one and one.age]
+        if offers:
+            age, node = max(offers)
+            self._state.catching_up.on_older_model(node, age)
+        else:
+            self._wait_for(None)
+
+    def _stated(self) -> _Stated | None:
+        mark, age = self._own if self._wanted is None else self._wanted, self._state.age
+        if mark is None or generation_of(age):  # a restore decides for all
+            return None
+        return _Stated(mark, age, age > SETTLING_STEPS and self._clock() > self._settled_at)
+
+    def _wait_for(self, mark: int | None) -> None:
+        self._wanted = mark
+        self._state.is_giving_way = mark is not None
+        if mark is not None:
+            self._state.adopt_age(0)
+            self._state.on_written()
+            self.on_waiting()
+
+    def _before_replacement(self, age: int, cause: Cause) -> None:
+        if cause is Cause.ROLLBACK:
+            return
+        if cause.is_peers_model and self._wanted is not None:
+            self._own = self._wanted
+        elif not cause.is_peers_model or all(map(self.differs, self._peers)):
+            self._own = None  # the new model is from a node without a mark
+        self._wait_for(None)

@@ -1,0 +1,141 @@
+"""Loops that gossip from different first weights go on from those of one member."""
+
+import asyncio
+from functools import partial
+
+import numpy as np
+import pytest
+
+from p2pfl.core.parameters.initial import are_unrelated, mark_of
+from p2pfl.loop.background.arrays import ArrayWeights
+from p2pfl.sim.faults import Conditions
+from p2pfl.sim.threads import sleep
+from tests.loop.epochs import add_host
+from tests.loop.programs import Loops, join
+
+
+def drawn(seed, side=20):
+    return np.random.default_rng(seed).uniform(-0.05, 0.05, (side, side)).astype(np.float32)
+
+
+def layout_of(weights):
+    return ArrayWeights(weights, None, {}).layout
+
+
+def train(name, first, steps=150, after_s=0.0, pause_s=0.0, **options):
+    """Take steps that hardly move the weights, and return those."""
+    sleep(after_s)
+    weights = first.copy()
+    with join(weights, name=name, **options) as swarm:
+        for _ in range(steps):
+            weights = swarm.mix(weights + np.float32(1e-6))
+            sleep(pause_s)
+    return weights
+
+
+def sources_of(weights, firsts):
+    """The draws that are in these weights."""
+    shares = [np.vdot(weights, one) / np.vdot(one, one) for one in firsts]
+    return {at for at, share in enumerate(shares) if share > 0.2}
+
+
+def programs_of(firsts, **options):
+    return {f"n{at}": partial(train, f"n{at}", one, **options) for at, one in enumerate(firsts)}
+
+
+def assert_all_have_one_draw(results, firsts):
+    (source,) = sources_of(results[0], firsts)
+    for weights in results:
+        assert np.abs(weights - firsts[source]).max() < 2e-3
+
+
+def test_a_mark_tells_another_draw_but_not_a_few_steps():
+    layout = layout_of(drawn(0))
+    marks = [mark_of(layout, drawn(seed).ravel()) for seed in range(30)]
+    assert all(are_unrelated(one, other) for one in marks for other in marks if one is not other)
+    assert not are_unrelated(marks[0], mark_of(layout, (drawn(0) + 0.1 * drawn(1)).ravel()))
+    assert mark_of(layout, np.zeros(400, np.float32)) is None
+
+
+@pytest.mark.parametrize("members", [2, pytest.param(6, marks=pytest.mark.slow)])
+def test_all_go_on_from_one_draw(loops, members):
+    firsts = [drawn(seed) for seed in range(members)]
+    assert_all_have_one_draw(loops.together(**programs_of(firsts)), firsts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("topology", ["ring", "full"])
+def test_a_model_that_is_fetched_in_parts_has_one_draw(topology):
+    loops = Loops(conditions=Conditions(shared_bytes_per_s=600e3, latency_s=0.005))
+    firsts = [drawn(seed, 300) for seed in range(5)]
+    programs = programs_of(firsts, steps=120, pause_s=0.05, topology=topology)
+    assert_all_have_one_draw(loops.together(**programs), firsts)
+
+
+@pytest.mark.slow
+def test_members_behind_nats_get_one_draw_through_their_host(loops):
+    firsts = [drawn(seed) for seed in range(3)]
+    programs = programs_of(firsts, steps=300, pause_s=0.02)
+    for name in programs:
+        loops.host(name)
+    start_host = add_host(loops, layout=layout_of(firsts[0]))
+
+    async def script():
+        start_host()
+        return await asyncio.gather(*(loops.run(*one) for one in programs.items()))
+
+    assert_all_have_one_draw(loops.play(script), firsts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [(0, 1), (1, 0)])
+@pytest.mark.parametrize("speed", [2, 2.5, 4])
+def test_unequal_speeds_do_not_keep_two_members_apart(loops, seeds, speed):
+    firsts = [drawn(seed) for seed in seeds]
+    loops.host("n0", 0.01), loops.host("n1", 0.01 * speed)
+    fast = partial(train, "n0", firsts[0], steps=round(80 * speed))
+    results = loops.together(n0=fast, n1=partial(train, "n1", firsts[1], steps=80))
+    assert_all_have_one_draw(results, firsts)
+
+
+@pytest.mark.parametrize("seeds", [(0, 1), (1, 0)])
+def test_a_late_member_takes_the_draw_of_the_others(loops, seeds):
+    firsts = [drawn(seed) for seed in seeds]
+    early = partial(train, "a", firsts[0], steps=100, pause_s=0.02)
+    late = partial(train, "b", firsts[1], steps=40, after_s=1.0, pause_s=0.02)
+    assert [sources_of(one, firsts) for one in loops.together(a=early, b=late)] == [{0}, {0}]
+
+
+def test_equal_first_weights_are_not_replaced(loops, caplog):
+    caplog.set_level("INFO", "p2pfl")
+    loops.together(**programs_of([drawn(0)] * 2, steps=40))
+    assert "first weights differ" not in caplog.text
+    Loops().together(**programs_of([drawn(0), drawn(1)], steps=40))
+    assert caplog.text.count("first weights differ") == 1
+
+
+@pytest.mark.slow
+def test_a_member_keeps_its_own_model_if_the_wanted_one_is_gone():
+    loops = Loops(conditions=Conditions(shared_bytes_per_s=5e3))
+    firsts, ages = [drawn(seed, 300) for seed in range(2)], []
+
+    def late():
+        sleep(3)
+        weights = firsts[1].copy()
+        with join(weights, name="b") as swarm:
+            for _ in range(300):
+                weights = swarm.mix(weights + np.float32(1e-6))
+                ages.append(loops.host("b").node.state.age)
+                sleep(0.5)
+        return weights
+
+    async def script():
+        early = partial(train, "a", firsts[0], steps=1000, pause_s=0.02)
+        runs = asyncio.gather(loops.run("a", early), loops.run("b", late))
+        await asyncio.sleep(7)
+        assert loops.host("b").node.state.is_giving_way
+        loops.world.kill(loops.host("a"))
+        return (await runs)[1]
+
+    assert sources_of(loops.play(script), firsts) == {1}
+    assert ages[-1] > 100
