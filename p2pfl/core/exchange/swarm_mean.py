@@ -12,6 +12,10 @@ little while learning is fast. It has no effect on x.
 
 A sample leaves out the steps that x has taken while the flow was under way, since they would make
 the estimate lean to the own data after all.
+
+A flow of low rank shows the distance only in its initiator's directions. Those in which both nodes
+have moved are in every flow between them, and those of one node in every second. So the flow of a
+projected matrix counts `_LOW_RANK_REACH` times, between one and two.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ import numpy as np
 
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import smoothed
+from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.parts import FlowWatcher, unit_of, units_in, units_of, values_of
 
@@ -32,6 +37,7 @@ _HORIZON = 25
 _LAG_PER_LEAN = 4.0
 """Where samples lie so much farther from the estimate than from x, in squares, the horizon shrinks.
 Otherwise nodes with like data, while they learn, would be better than their estimate."""
+_LOW_RANK_REACH = 1.5
 _OUTDATED_AGE = 0.5
 _OUTDATED_AGE_AT_FIRST = 0.9
 """For a unit, until flows have covered one model. With parts of 1.5 %, the usual share leaves a
@@ -73,6 +79,7 @@ class SwarmMean:
         taken: float = 1.0,
         importance: float = 1.0,
         sent: Vector | None = None,
+        shapes: Shapes | None = None,
     ) -> FlowWatcher:
         """Return what updates the estimate from a flow into a part of x.
 
@@ -82,6 +89,7 @@ class SwarmMean:
             taken: the share of the flow by which x moves.
             importance: of this sample, beside the usual one.
             sent: the part of x from which the flow leads, if x has trained on since.
+            shapes: of a low-rank flow, which arrives in their chunks.
         """
         gained = age - self.age
         if self.weights is None or not self.is_current(age):
@@ -100,13 +108,16 @@ class SwarmMean:
         self.is_in_parts = own.size < x.size
         has_learnt, self.age = age > self.age, age
         self._renew_outdated(self.weights, x, part, horizon)
+        far = reach * _LOW_RANK_REACH if shapes else reach
 
         def watching(at: slice, flow: Vector, sign: int) -> None:
             with np.errstate(over="ignore", invalid="ignore"):
                 move = own[at] - mean[at]
-                if reach != taken:  # x has moved already
-                    move += np.float32(sign * (reach - taken)) * flow
-            lag, lean = squared(move), reach**2 * squared(flow)
+                if far != taken:  # x has moved already
+                    move += np.float32(sign * (far - taken)) * flow
+                for exact in shapes.unprojected_in(at) if shapes else ():
+                    move[exact] += np.float32(sign * (reach - far)) * flow[exact]
+            lag, lean = squared(move), far**2 * squared(flow)
             if not math.isfinite(lag + lean):  # x has overflowed, and will be rolled back
                 return
             if has_learnt:  # without new steps the models soon agree, however much they lean

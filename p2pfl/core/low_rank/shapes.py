@@ -102,6 +102,9 @@ class Shapes:
             self._add(number, matrix)
             done = matrix.stop
         self._add(None, Matrix(done, self.statistics.start - done, 1))
+        self._unprojected = {
+            at.start: [one.at for one in pieces if one.matrix is None] for at, pieces in self.chunks
+        }
         self.basis_at = slice(0, -(-rank * sum(one.sides[1] for one in matrices) // 8) * 4)
         stop = self.basis_at.stop + codec_of(NEAR).nbytes(self.values)
         self.blocks_at = slice(self.basis_at.stop, stop)
@@ -117,6 +120,10 @@ class Shapes:
     def nbytes(self) -> int:
         """The payload bytes of a request and its reply."""
         return self.request_nbytes + self.reply_nbytes
+
+    def unprojected_in(self, at: slice) -> list[slice]:
+        """Return where values that go as they are stand in a chunk, or in the statistics."""
+        return self._unprojected.get(at.start, [slice(None)])
 
     def _add(self, number: int | None, matrix: Matrix) -> None:
         """Give a matrix its place in the projection, and fill chunks with its rows."""

@@ -78,6 +78,17 @@ def test_an_exchange_keeps_the_sum_and_removes_most_of_a_difference_of_low_rank(
     assert np.linalg.norm(theirs.x - ours.x) < 0.6 * np.linalg.norm(apart)
 
 
+def test_the_estimate_of_the_mean_takes_a_matrixs_flow_farther_than_that_of_other_values():
+    layout = layout_of((64, 96), (64,), statistics=8)
+    ours, theirs = pair(layout)
+    before = ours.x.copy()
+    exchanged(ours, theirs)
+    moved, estimated = ours.x - before, ours.mean.weights - before
+    parts = slice(0, 64 * 96), slice(64 * 96, -8), slice(-8, None)
+    reaches = [np.vdot(estimated[at], moved[at]) / np.vdot(moved[at], moved[at]) for at in parts]
+    assert reaches == pytest.approx(np.array([1.5, 1, 1]) / near.CARRIED, rel=1e-3)
+
+
 def test_small_running_statistics_beside_large_ones_move_by_their_own_difference():
     ours, theirs = pair()
     at = divided(SMALL).statistics
