@@ -49,6 +49,11 @@ class Directions:
         self._unwanted = 0
         self.is_current = False
 
+    @property
+    def is_wanted(self) -> bool:
+        """Whether one of the latest choices was low rank."""
+        return self._unwanted <= _UNWANTED_MAX
+
     def on_choice(self, wanted: Shapes | None) -> None:
         """Record a choice of low rank or of none; on a thin line, those are many updates apart."""
         self._unwanted = 0 if wanted else self._unwanted + 1
@@ -66,7 +71,7 @@ class Directions:
 
     def follow(self, delta: Delta) -> Iterator[None]:
         """Turn the bases towards an update, (d,) float32."""
-        if self._unwanted > _UNWANTED_MAX:
+        if not self.is_wanted:
             self.is_current = False
             return
         if not self.bases:  # random directions would not show the update's size

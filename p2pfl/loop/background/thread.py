@@ -141,11 +141,9 @@ class NodeThread:
 
     async def exchange(self) -> None:
         """Mix with some neighbours, and wait for the exchanges that are in flight."""
-        node = self.node
         for _ in range(_SYNC_ROUNDS):
-            while node.state.open_exchanges.in_flight:  # noqa: ASYNC110 (the core has no events)
-                await asyncio.sleep(0.005)
-            await node.initiator.after_cycle()
+            await self.node.initiator.wait_for_exchanges()
+            await self.node.initiator.after_cycle()
 
     def has_stored(self, seal: Seal) -> bool:
         """Whether the model of this seal is on the node's disk."""

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from p2pfl.core.generations import steps_of
+from p2pfl.core.links.link_policy import LAST_S
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
@@ -217,6 +218,7 @@ class GossipLoop(Loop):
             if sync and self._thread.is_running:
                 self.put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
+                self._thread.call(self._thread.node.initiator.before_leaving, 2 * LAST_S)
                 self.sync()
                 if self._learner.has_steps:
                     log.warning(

@@ -37,6 +37,11 @@ class SlowLine:
         self._is_taken = False
         self._answer_due = -math.inf
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether an exchange is about to begin, so that a further one would get no turn."""
+        return self._is_taken or bool(self.probed)
+
     async def next_partner(self, pick: Callable[[], str | None]) -> str | None:
         """Return a peer once the line is free; None if none answers, or another is waiting."""
         for _ in range(_PROBES):
