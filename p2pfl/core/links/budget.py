@@ -43,12 +43,12 @@ class Budget:
     """The budget of a model with so many exchanges a cycle.
 
     Attributes:
-        ranks: the model's shapes at each rank that it may use; `shapes` are those at `RANK`.
+        ranks: the model's shapes at each rank that it may use.
     """
 
     def __init__(self, ranks: dict[int, Shapes], exchanges: int = 1) -> None:
         self.ranks = ranks
-        self.shapes = shapes = ranks[RANK]
+        shapes = ranks[RANK]
         size = shapes.size
         self._line_share = LINE_SHARE / exchanges
         self._kinds = [
@@ -92,12 +92,18 @@ class Budget:
         return best._replace(cycle_s=max(best.cycle_s, line_s[rank]), rank=rank)
 
 
-def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
-    """Return a node's budget, if it is free to choose and low rank at least halves an exchange.
+def allows_low_rank(config: NodeConfig) -> bool:
+    """Whether its settings let a node begin exchanges of low rank.
 
     A private update is mostly noise, which has no directions, and which only whole models average.
     """
-    if config.gossip.codec != AUTO or config.gossip.part < 1 or config.is_private:
+    is_free = config.gossip.codec == AUTO and config.gossip.part == 1
+    return is_free and not config.is_private and config.fault_model != "byzantine"
+
+
+def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
+    """Return a node's budget, if it is free to choose and low rank at least halves an exchange."""
+    if not allows_low_rank(config):
         return None
     most_bytes = round_trip_nbytes(NEAR, layout.size) / 2
     found = (shapes_of(layout, rank) for rank in (RANK, *_HIGHER_RANKS))

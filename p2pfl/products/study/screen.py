@@ -14,6 +14,7 @@ from typing import Any
 
 from p2pfl.config import DeviceConfig
 from p2pfl.config.sections import StopConfig
+from p2pfl.core.links.budget import allows_low_rank
 from p2pfl.node.training.privacy import study_hours
 from p2pfl.products import media
 from p2pfl.products.study.dry_check import Fit, dry_embedders
@@ -357,6 +358,11 @@ def _weights(config: DeviceConfig) -> Iterator[str]:
     privacy = config.privacy
     if not privacy.is_on:
         yield "The model's weights, many times. Members can read training rows out of them."
+        if allows_low_rank(config):
+            yield (
+                "Unless the model is very small, the main directions of its latest updates. They "
+                "show which rows and words this site has just trained on."
+            )
         return
     yield (
         "The model's weights, with noise: they are differentially private for each training row, "

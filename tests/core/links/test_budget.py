@@ -21,7 +21,7 @@ BUDGET, FREE = budget_of(NodeConfig(), LAYOUT), Pace(NodeConfig()).bounds
 def test_a_thin_line_gets_low_rank_as_often_as_its_share_allows():
     choice = BUDGET.choose(1e5, 0.002, FREE)
     assert (choice.codec, choice.basis) == (LOW_RANK, Basis.LINK_RATE)
-    assert 0.8 < BUDGET.shapes.nbytes / choice.cycle_s / (LINE_SHARE * 1e5) < 1
+    assert 0.8 < BUDGET.ranks[choice.rank].nbytes / choice.cycle_s / (LINE_SHARE * 1e5) < 1
 
 
 def test_a_link_that_is_not_measured_gets_the_smallest_exchange():

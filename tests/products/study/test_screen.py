@@ -109,6 +109,7 @@ async def test_a_site_sends_statistics_and_scores_of_the_used_columns_only(tmp_p
         assert "pulse, cost, hiv_status, patient_id, note. Neither" in said(site, "Not used")
         assert "groups of 10 rows or more" in said(site, "Leaves")
         assert "also by ward" in said(site, "Leaves")
+        assert "main directions of its latest updates" in said(site, "Leaves")
         write(site.data, [{"hiv_status": "reactive", "age": 1}])
         await until(lambda: "do not fit the study" in json.dumps(north.status()) + caplog.text)
         served = await served_by(north, invitation)
@@ -180,6 +181,7 @@ async def test_a_private_site_sends_noised_histograms_and_no_score_or_count(tmp_
     async with swarm(tmp_path, invitation, **own) as (site, north, south):
         assert "epsilon 1 and delta 1e-05" in said(site, "Leaves")
         assert "No score, and no exact count." in said(site, "Leaves")
+        assert "directions" not in said(site, "Leaves")
         served = await served_by(north, invitation)
         report = await report_of(tmp_path, "south", north, south)
         sent = documents_of(north, south)
