@@ -22,6 +22,14 @@ if TYPE_CHECKING:
 _ATTACK = "gradient inversion at the first dense layer (Phong et al. 2018; Fowl et al. 2022)"
 _NEIGHBOURS = {"curious": "a neighbour that only listens", "trap": "one that plants trap weights"}
 _NOTHING = "this attack reads nothing from this model; others may"
+_LOW_RANK = (
+    "no privacy, a neighbour that gets low rank: {recognised} of {records} records recognised in "
+    "{steps} steps, about {by_chance} by chance; with epsilon it gets none"
+)
+_NO_LOW_RANK = (
+    "low rank is not tried: that attack needs held-out records, and a large first dense layer "
+    "with more inputs than outputs"
+)
 _IMAGES, _ROWS, _COLUMNS = 10, 3, 6
 
 
@@ -53,7 +61,7 @@ def peek(task: str, epsilon: float, out: Path, overwrite: bool, as_json: bool) -
     """Show what a neighbour could read of the training data of TASK, without and with --epsilon.
 
     Two attacks run in the simulator, against a slow device that sends its model after every step.
-    They read whole models, and do not try the directions that an exchange of low rank shows.
+    A third looks for its records in the directions that an exchange of low rank shows.
     Nothing leaves this device, and no privacy budget is spent.
     """
     from p2pfl.learning.task import find_task
@@ -85,9 +93,13 @@ def peek(task: str, epsilon: float, out: Path, overwrite: bool, as_json: bool) -
         say(_show(attacked, readings, out))
     else:
         say(_NOTHING if results else f"no dense layer receives the records, so {_NOTHING}")
+    with progress_note("low rank", quiet=as_json):
+        spanned = attacked.recognise()
+    low_rank = spanned and spanned._asdict()
+    say(_LOW_RANK.format(**low_rank) if low_rank else _NO_LOW_RANK)
     say(f"only epsilon is protection, also against other attacks: --epsilon {epsilon:g}")
     if as_json:
-        echo(json.dumps({"attack": _ATTACK, "results": results}))
+        echo(json.dumps({"attack": _ATTACK, "results": results, "low_rank": low_rank}))
 
 
 def _picture_shape(attacked: Peek) -> tuple[int, ...] | None:

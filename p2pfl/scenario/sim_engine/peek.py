@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from itertools import islice, takewhile
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from p2pfl.learning.task import Task, prepare
 from p2pfl.ports import Learner
 from p2pfl.scenario.engine.observe import Recorder
 from p2pfl.scenario.sim_engine.curious import Curious
+from p2pfl.scenario.sim_engine.spans import Recognition, bases_along_records, recognised
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
 from p2pfl.support.atomic_write import atomic_write
@@ -95,6 +97,23 @@ class Peek:
         if world.deaths:
             raise TaskError(min(world.deaths.values()))
         return curious.readings[world.hosts[0].address], int(recorder.steps[0])
+
+    def recognise(self) -> Recognition | None:
+        """Look for records in the bases of a victim that sends low rank after every step.
+
+        Returns:
+            None unless such a basis lies along the records, and some are held out to compare with.
+        """
+        if self.target is None or not len(self._public):
+            return None
+        with one_thread():
+            found = bases_along_records(next(self._learners(PrivacyConfig())), self.target)
+            if found is None:
+                return None
+            clock = outside()(time.monotonic)
+            deadline = clock() + LIMIT_S
+            bases = takewhile(lambda _: clock() < deadline, islice(found, STEPS["curious"]))
+            return recognised(bases, *map(self.target.arriving, (self._records, self._public)))
 
     def _learners(self, privacy: PrivacyConfig) -> Iterator[Learner]:
         parts = replace(self._parts, task=replace(self._parts.task, is_private=privacy.is_on))
