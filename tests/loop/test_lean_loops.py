@@ -78,7 +78,8 @@ def test_two_loops_meet_between_their_optima(mishap):
             assert (swarm._session.learner._copy._delta is None) == (mishap != "cast")
         return model.float()
 
-    # corrections do not cancel exactly after a mishap, and what remains depends on the timing
+    # Corrections take back nine tenths of the steps, so a slight difference between the two nodes
+    # moves their meeting point far. With overhead there is one, since one of them makes all calls.
     loops = Loops(overhead=0)
     for model in loops.together(a=lambda: program(1, mishap), b=lambda: program(3, None)):
         torch.testing.assert_close(model[0].weight, 2 * PATTERN, atol=0.15, rtol=0)
