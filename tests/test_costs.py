@@ -1,6 +1,6 @@
 """What a plain node costs, in counts that do not depend on the machine's speed.
 
-`benchmarks/start.py` has the time and the memory of its start, and `simulator.py` those of a cycle.
+`benchmarks/calls.py` has the time and the memory of its start, and `simulator.py` those of a cycle.
 """
 
 import asyncio
