@@ -327,3 +327,29 @@ def test_a_drawn_absence_runs_with_classes_of_each_devices_own(load, monkeypatch
     swarm = absences.GossipDraw(depth=0, devices=3, split="own classes", step_s=0.025)
     draw = absences.Absence(swarm, 3, "stop", data="", layer="", withholds_counts=False)
     assert absences.absence(draw, 1, [])["accuracy"] > 40
+
+
+def test_the_sides_of_a_call_take_turns_and_are_compared_within_each(load, monkeypatch):
+    calls, order, seconds = load("calls"), [], iter([2, 1, 10, 30, 8, 2])
+
+    def part(bench):
+        order.append(bench.package.name)
+        yield "old", calls.Cost(next(seconds), 1, 1)
+        if bench.package.name == "ours":
+            yield "new", calls.Cost(5, 1, 1)
+
+    monkeypatch.setitem(calls.PARTS, "made-up", part)
+    old, new = calls.measure("made-up", "small", [Path("ours"), Path("theirs")], range(3))
+    assert order == ["ours", "theirs", "theirs", "ours", "ours", "theirs"]
+    assert (old["cpu_s"], old["cpu ratio"], old["range"]) == (8, 3, "2.00 to 4.00")
+    assert (new["cpu_s"], new["cpu ratio"]) == (5, None)
+
+
+@pytest.mark.slow
+def test_a_call_is_timed_on_the_given_package_and_only_if_it_works(load, tmp_path):
+    (tmp_path / "p2pfl.py").write_text("raise SystemExit('this package is broken')")
+    calls, ours = load("calls"), BENCHMARKS.parent
+    (row,) = calls.measure("start_node", "small", [ours, ours], range(1))
+    assert min(row["cpu ratio"], row["wall ratio"], row["peak ratio"]) > 0
+    with pytest.raises(SystemExit, match="this package is broken"):
+        calls.measure("start_node", "small", [tmp_path, ours], range(1))
