@@ -231,7 +231,7 @@ class ResponderEnd(End):
             payload = Encoded(TERNARY, received.size, zeros, received.part)
         elif shapes is not None:
             zeros = np.zeros(shapes.reply_nbytes, np.uint8)
-            payload, self._is_projecting = Encoded(LOW_RANK_FLOW, zeros.size, zeros), True
+            payload = Encoded(LOW_RANK_FLOW, zeros.size, zeros)
         flow = Flow(
             request.seq, self.age, weight, delay, payload, self.surroundings.mass_ratio(peer)
         )
@@ -253,6 +253,7 @@ class ResponderEnd(End):
         if shapes is not None:
             end = Receiver(self.x, norm, watchers, taken)
             work = low_rank_flows.answer(shapes, received.data, weight, end, payload.data)
+            self._is_projecting = True
             return flow, result, WholeMixing(received, work, finalize)
         if received.codec == NEAR:
             part = Part(self.x, received.part)
