@@ -135,6 +135,7 @@ class DocumentStore:
         self._arriving: dict[Key, Document] = {}
         self._published: dict[str, bytes] = {}
         self._excluded: set[str] = set()
+        self._digest, self._digest_at = b"", -1
 
     def __iter__(self) -> Iterator[Document]:
         return iter(self._whole.values())
@@ -215,8 +216,11 @@ class DocumentStore:
 
     def digest(self) -> bytes:
         """16 bytes that are equal at two nodes that hold the same whole documents."""
-        versions = sorted((*key, one.version) for key, one in self._whole.items())
-        return blake2b(msgpack.packb(versions), digest_size=16).digest()
+        if self._digest_at != self.changes:  # every request of a sync asks several times
+            versions = sorted((*key, one.version) for key, one in self._whole.items())
+            self._digest = blake2b(msgpack.packb(versions), digest_size=16).digest()
+            self._digest_at = self.changes
+        return self._digest
 
     def inventory(self) -> tuple[Holding, ...]:
         """How much of which version of each document is here."""

@@ -8,6 +8,7 @@ those of 0.17, and differs only in the version that its status states. So with
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
@@ -37,9 +38,16 @@ def release_of(packet: Packet) -> str | None:
         return UNSTATED
     if not packet.statuses or packet.statuses[0].node != packet.sender:
         return None
-    return release_in(unpack_values(packet.statuses[0].values, only="version").get("version"))
+    return _release_stated(packet.statuses[0].values)
 
 
+@lru_cache(maxsize=256)
+def _release_stated(status_values: bytes) -> str:
+    """Cached, since a peer's packets repeat one status for a second."""
+    return release_in(unpack_values(status_values, only="version").get("version"))
+
+
+@lru_cache(maxsize=16)
 def is_outdated(release: str) -> bool:
     """Whether a result of `release_in` or `release_of` is before `OLDEST`."""
     return release == UNSTATED or _numbers(release) < _numbers(OLDEST)
