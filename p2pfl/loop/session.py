@@ -221,6 +221,7 @@ class Session:
         self.harmless_errors = ()
         if has_ended and isinstance(self.loop, GossipLoop):
             self.learner.notes = {**self.learner.notes, ENDED: pack_json(has_ended)}
+            self.thread.node.rpc.first_weights.has_loop_ended = True
         # a program that joins again may well have rebuilt its model for that
         try:
             with suppress(TaskError) if cause == "replaced" else nullcontext():

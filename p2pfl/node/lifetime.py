@@ -325,6 +325,7 @@ class Lifetime:
                     resolving = node.initiator.resolve(exchange)
                     self.tasks.start(group, resolving, name=f"resolve {exchange.seq}")
         await self.tasks.guarded(self.proofs.flush(), name="evidence")
+        node.rpc.first_weights.before_last_checkpoint()
         await self.save(is_last=True)
         peers = node.initiator.partners.sample_neighbours(_GOODBYES)
         node.members.leave()

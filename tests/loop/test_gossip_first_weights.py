@@ -1,6 +1,7 @@
 """Loops that gossip from different first weights go on from those of one member."""
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import numpy as np
@@ -139,3 +140,93 @@ def test_a_member_keeps_its_own_model_if_the_wanted_one_is_gone():
 
     assert sources_of(loops.play(script), firsts) == {1}
     assert ages[-1] > 100
+
+
+@pytest.mark.slow
+def test_nobody_gives_way_to_a_member_that_is_still_in_an_earlier_fold(loops, caplog):
+    caplog.set_level("INFO", "p2pfl")
+    firsts = [drawn(seed) for seed in range(3)]
+
+    def folds(name, second):
+        train(name, firsts[0], steps=80)
+        return train(name, second, steps=150)
+
+    slow = partial(train, "slow", firsts[0], steps=400)
+    _, *results = loops.together(
+        slow=slow, a=partial(folds, "a", firsts[1]), b=partial(folds, "b", firsts[2])
+    )
+    assert "takes the model of slow" not in caplog.text
+    assert_all_have_one_draw(results, firsts)
+
+
+def after_a_broken_download(firsts, newcomer):
+    """Return what a member ends with whose wanted model is gone half-way, and then has company."""
+    loops = Loops(conditions=Conditions(shared_bytes_per_s=20e3))
+    for name in "abc":
+        loops.host(name, 1e-5)
+
+    def trained(name, first, age, after_s, steps):
+        sleep(after_s)
+        weights = first.copy()
+        with join(weights, name=name) as swarm:
+            weights = swarm.mix(weights + np.float32(1e-6), steps=age)
+            for _ in range(steps):
+                weights = swarm.mix(weights + np.float32(1e-6))
+                sleep(0.5)
+        return weights
+
+    async def script():
+        runs = asyncio.gather(
+            loops.run("a", partial(trained, "a", firsts[0], 5000, 0, 100)),
+            loops.run("b", partial(trained, "b", firsts[1], 2000, 3, 140)),
+            loops.run("c", partial(trained, "c", *newcomer, 45, 60)),
+        )
+        await asyncio.sleep(4)
+        while not loops.host("b").node.puller.downloaded_share:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+        loops.world.kill(loops.host("a"))
+        return (await runs)[1]
+
+    return loops.play(script)
+
+
+@pytest.mark.slow
+def test_a_model_that_was_kept_after_all_counts_for_its_steps():
+    firsts = [drawn(seed, 300) for seed in range(3)]
+    assert sources_of(after_a_broken_download(firsts, (firsts[2], 100)), firsts) == {1}
+
+
+@pytest.mark.slow
+def test_the_parts_of_a_model_that_is_gone_are_not_completed_from_another_draw():
+    firsts = [drawn(seed, 300) for seed in range(2)]
+    assert_all_have_one_draw([after_a_broken_download(firsts, (firsts[1], 50_000))], firsts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_broken_off", [False, True])
+def test_a_loop_that_ends_while_it_gives_way_has_stored_its_training(is_broken_off, caplog):
+    loops = Loops(conditions=Conditions(shared_bytes_per_s=5e3))
+    firsts = [drawn(seed, 300) for seed in range(2)]
+
+    def late():
+        sleep(3)
+        weights = firsts[1].copy()
+        with suppress(KeyError), join(weights, name="b") as swarm:
+            for _ in range(50):
+                weights = swarm.mix(weights + np.float32(1e-6))
+                sleep(0.1)
+            assert loops.host("b").node.state.is_giving_way
+            if is_broken_off:
+                raise KeyError
+
+    def again():
+        with join(firsts[1].copy(), name="b", resume=True):
+            return loops.host("b").node.state.age
+
+    async def script():
+        early = partial(train, "a", firsts[0], steps=300, pause_s=0.02)
+        await asyncio.gather(loops.run("a", early), loops.run("b", late))
+        return await loops.run("b", again)
+
+    assert loops.play(script) == (0 if is_broken_off else 50)
+    assert ("before the other member's model arrived" in caplog.text) != is_broken_off

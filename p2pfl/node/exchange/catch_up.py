@@ -61,8 +61,8 @@ class Puller:
     def __post_init__(self) -> None:
         self._has_resumed = self.state.age > 0
         self.state.before_replacement.append(self._tell_of_restore)
-        self.rpc.first_weights.is_linked = self.is_linked
-        self.rpc.first_weights.on_waiting = self._drop_parts
+        self.rpc.first_weights.may_fetch = self._may_fetch
+        self.rpc.first_weights.on_wanted = self._drop_parts
         self.uploads = Uploads(
             state=self.state,
             reachability=self.peers.reachability,
@@ -97,6 +97,10 @@ class Puller:
         self.rpc.first_weights.tick(self._pull_candidates)
         if older := self.state.catching_up.take_older():
             self.spawn(self.catch_up(*older), name="catch up")
+
+    def _may_fetch(self, peer: str) -> bool:
+        is_barred = self.trust.is_blocked(peer) or self.rpc.is_of_other_training(peer)
+        return self.is_linked(peer) and not is_barred
 
     def _drop_parts(self) -> None:
         if self._download:

@@ -64,8 +64,9 @@ class FirstWeights:
         limit: how many peers are remembered.
 
     Attributes:
-        is_linked: returns whether the topology lets this node fetch a member's model.
-        on_waiting: is called when the node begins to wait for another model.
+        may_fetch: returns whether nothing but its mark keeps this node from a member's model.
+        on_wanted: is called when the node wants another model, or its own again.
+        has_loop_ended: the program has come to the end of its loop, and has not broken it off.
     """
 
     def __init__(
@@ -78,14 +79,16 @@ class FirstWeights:
         *,
         limit: int,
     ) -> None:
-        self.is_linked: Callable[[str], bool] = lambda peer: True
-        self.on_waiting: Callable[[], None] = lambda: None
+        self.may_fetch: Callable[[str], bool] = lambda peer: True
+        self.on_wanted: Callable[[], None] = lambda: None
+        self.has_loop_ended = False
         self._state, self._table, self._clock, self._limit = state, table, clock, limit
         # in robust mode nobody takes one member's word, and some staleness rules never catch up
         self._is_used = state.robust is None and state.staleness.catch_up_ratio > 0
         is_drawn = learner.is_loop and not state.age and experiment.loaded == 0
         self._own = mark_of(learner.layout, state.x) if is_drawn and self._is_used else None
         self._wanted: int | None = None
+        self._age_less_own_steps = 0  # of the own model, while its age is held at 0
         self._has_data = learner.has_data
         self._settled_at = clock() + _SETTLING_S
         self._peers: dict[str, _Stated] = {}
@@ -94,7 +97,16 @@ class FirstWeights:
     def end(self) -> None:
         """State nothing from now on, since a run by epochs chooses its first weights itself."""
         self._is_used, self._own = False, None
-        self._wait_for(None)
+        self._keep_own()
+
+    def before_last_checkpoint(self) -> None:
+        """Let a loop's result count as trained. One that was broken off gives way again."""
+        if self.has_loop_ended and self._wanted is not None:
+            log.warning(
+                "the loop has ended before the other member's model arrived, so the result has "
+                "none of that training; give all members the same seed"
+            )
+            self._keep_own()
 
     def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Return what a packet to a member is to carry; `request` is what `body` answers."""
@@ -120,7 +132,7 @@ class FirstWeights:
             gives_way = bool(theirs.age) and not (self._has_data or self._state.age)
         else:
             gives_way = are_unrelated(own.mark, theirs.mark) and own.gives_way_to(theirs)
-        if not (gives_way and self.is_linked(packet.sender)):
+        if not (gives_way and self.may_fetch(packet.sender)):
             return
         if self._has_data:
             name = printable(packet.name)
@@ -144,7 +156,8 @@ class FirstWeights:
             age, node = max(offers)
             self._state.catching_up.on_older_model(node, age)
         else:
-            self._wait_for(None)
+            self._keep_own()
+            self.on_wanted()
 
     def _stated(self) -> _Stated | None:
         mark, age = self._own if self._wanted is None else self._wanted, self._state.age
@@ -152,13 +165,21 @@ class FirstWeights:
             return None
         return _Stated(mark, age, age > SETTLING_STEPS and self._clock() > self._settled_at)
 
-    def _wait_for(self, mark: int | None) -> None:
-        self._wanted = mark
-        self._state.is_giving_way = mark is not None
-        if mark is not None:
-            self._state.adopt_age(0)
-            self._state.on_written()
-            self.on_waiting()
+    def _wait_for(self, mark: int) -> None:
+        state = self._state
+        self._wanted, state.is_giving_way = mark, True
+        self._age_less_own_steps = state.age - state.own_steps
+        state.adopt_age(0)
+        state.on_written()
+        self.on_wanted()
+
+    def _keep_own(self) -> None:
+        """Stop waiting. At an age of 0, any newcomer's model would replace the own one."""
+        state = self._state
+        if self._wanted is not None:
+            state.adopt_age(state.age + self._age_less_own_steps + state.own_steps)
+            state.on_written()
+        self._wanted, state.is_giving_way = None, False
 
     def _before_replacement(self, age: int, cause: Cause) -> None:
         if cause is Cause.ROLLBACK:
@@ -167,4 +188,4 @@ class FirstWeights:
             self._own = self._wanted
         elif not cause.is_peers_model or all(map(self.differs, self._peers)):
             self._own = None  # the new model is from a node without a mark
-        self._wait_for(None)
+        self._wanted, self._state.is_giving_way = None, False

@@ -310,9 +310,12 @@ class Rpc:
 
     def is_apart(self, peer: str) -> bool:
         """Return whether no weights may go to a member or come from it."""
+        return self.is_of_other_training(peer) or self.first_weights.differs(peer)
+
+    def is_of_other_training(self, peer: str) -> bool:
+        """Return whether a member is apart, whatever its first weights were."""
         is_of_other_run = self.is_of_other_run is not None and self.is_of_other_run(peer)
-        is_unrelated = self.shuns(peer) or self.first_weights.differs(peer)
-        return is_of_other_run or self.has_other_settings(peer) or is_unrelated
+        return is_of_other_run or self.has_other_settings(peer) or self.shuns(peer)
 
     def mixing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these members without those that are apart."""
