@@ -39,7 +39,8 @@ KINDS = {
     "script": r"def train\(rank",
     "application with samples": r"def add_sample\(",
     "application": r"def make_app\(",
-    "node": r"^async with p2pfl\.start_node",
+    "node": r"async with p2pfl\.start_node",
+    "whole loop": r"^model = torch\.nn\.Linear\(64, 10\)",
     "loop": r"p2pfl\.join\(|in swarm\.|SwarmCallback",
     "mean": r"swarm\.mean\(",
     "program": "",
@@ -113,6 +114,19 @@ def test_a_loop_learns_and_saves_a_good_model(release, listing):
         assert ".save" not in listing or one.saved[-1] > 0.8
 
 
+@each("whole loop")
+def test_a_loop_with_its_own_model_and_data_learns(release, listing):
+    def program(reader):
+        imports = {"torch": torch, "p2pfl": SimpleNamespace(join=reader.join)}
+        models.append(reader.run(listing.replace("import p2pfl, torch", ""), **imports)["model"])
+
+    models, (x, y) = [], map(torch.tensor, digits().test)
+    side_by_side(program, 2)
+    assert (models[0](x).argmax(1) == y).float().mean() > 0.8
+    assert models[0].weight.equal(models[1].weight)
+    assert torch.load("model.pt")["weight"].equal(models[0].weight)
+
+
 @each("mean")
 def test_counts_are_pooled(release, listing):
     def program(reader):
@@ -155,7 +169,8 @@ async def test_a_node_runs_until_it_stops(release, listing, monkeypatch, capsys)
     monkeypatch.setattr(
         p2pfl, "start_node", lambda *name, **own: start(*name, **own | {"cycles": 2})
     )
-    await eval(compile(listing, "listing.py", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT))
+    listing = listing.replace("asyncio.run(main())", "await main()")
+    await eval(compile(listing, "listing.py", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), {})
     assert "2 cycles are done" in capsys.readouterr().out
 
 
@@ -184,6 +199,7 @@ async def test_an_application_serves_a_model_once_samples_have_arrived(release, 
 @each("program")
 def test_any_other_listing_runs_without_a_deprecation(release, listing):
     """Each has a process of its own, since a rule that it registers would stay."""
+    assert not re.search(r"start_node|join\(", listing), "that process would not stay on loopback"
     done = subprocess.run([sys.executable, "listing.py"], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "deprecated" not in done.stderr
