@@ -108,16 +108,15 @@ async def test_settings_that_rule_out_low_rank_keep_the_usual_exchanges_and_cycl
 
 @pytest.mark.parametrize("peer", ["of 0.17", "robust"])
 @virtual(**THIN)
-async def test_a_peer_that_does_not_announce_low_rank_gets_none(swarm, peer):
+async def test_a_neighbour_that_does_not_announce_low_rank_rules_it_out(swarm, peer):
     anna, boris = two(swarm)
     chloe = start(swarm, "c3", fault_model="byzantine" if peer == "robust" else "crash")
     if peer == "of 0.17":
         chloe.rpc.announced &= ~Capability.LOW_RANK.value
     await asyncio.sleep(6)
-    assert LOW_RANK in anna.transport.codecs(boris.id)
-    assert (
-        share_of_low_rank(anna.transport.codecs(chloe.id) + boris.transport.codecs(chloe.id)) == 0
-    )
+    assert anna.transport.codecs(boris.id)
+    assert anna.transport.codecs(chloe.id)
+    assert share_of_low_rank(anna.transport.codecs() + boris.transport.codecs()) == 0
 
 
 @pytest.mark.slow
@@ -136,8 +135,7 @@ async def test_nodes_of_the_last_release_get_the_usual_exchanges_and_the_sum_is_
     for node in nodes:
         node.state.can_initiate = lambda: False
     await asyncio.sleep(3)
-    assert share_of_low_rank(anna.transport.codecs(boris.id)) > 0.8
-    assert share_of_low_rank(boris.transport.codecs(anna.id)) > 0.8
+    assert share_of_low_rank(anna.transport.codecs(boris.id)) == 0
     for new, old in product(ours, older):
         assert share_of_low_rank(new.transport.codecs(old.id)) == 0
         assert share_of_low_rank(old.transport.codecs(new.id)) == 0
@@ -244,3 +242,13 @@ async def test_a_relay_that_knows_only_the_size_of_the_model_answers_low_rank(sw
     answers = [one for one in swarm.memories[HOST].of(Exchanged) if one.role == "responder"]
     assert sum(one.outcome == "flow" and one.distance > 0 for one in answers) > 20
     assert describe(relay)["refusals"] == {}
+
+
+@virtual(**THIN)
+async def test_a_node_behind_a_nat_sends_no_low_rank_once_it_knows_that(swarm):
+    start(swarm, HOST)
+    anna = start(swarm, "a1")
+    anna.transport.inner.site = "home"
+    await asyncio.sleep(8)
+    assert anna.peers.reachability.hosts
+    assert share_of_low_rank(anna.transport.codecs()[-5:]) == 0
