@@ -105,3 +105,11 @@ def test_a_pause_beside_a_large_update_counts_but_late_news_do_not(heard, reache
     last = Entry("a", 0, 1, batches=30, reached=heard * DONE // 100)
     work = Work(Seat("a", 1, "", "a", 1, 100), batches=10, reached=reached * DONE // 100)
     assert round(100 * missed_after(last, work, 40) / DONE) == missed
+
+
+@pytest.mark.parametrize(("excused_until", "missed"), [(0, 40), (60, 0), (30, 30)])
+def test_late_news_after_a_wait_for_a_straggler_are_no_absence(excused_until, missed):
+    last = Entry("a", 0, 1, batches=30, reached=20 * DONE // 100)
+    work = Work(Seat("a", 1, "", "a", 1, 100), batches=10, reached=70 * DONE // 100)
+    found = missed_after(last, work, 40, excused_until * DONE // 100)
+    assert round(100 * found / DONE) == missed

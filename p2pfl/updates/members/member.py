@@ -203,7 +203,7 @@ class Member(Holder):
             work.idle_from,
             work.idle_until,
             self.has_stopped,
-            missed_after(last, work, self.progress.own.batches),
+            missed_after(last, work, self.progress.own.batches, self.progress.excused_until),
         )
         return self._entry
 

@@ -116,6 +116,7 @@ class SwarmProgress:
     Attributes:
         trained: what this process has counted, whether or not an update has it yet.
         latest_batches: those that it has counted last.
+        excused_until: a jump of the progress up to here is no absence; see `pause`.
     """
 
     def __init__(self, me: str, work: Mapping[str, Work]) -> None:
@@ -123,7 +124,7 @@ class SwarmProgress:
         self.latest_batches = 0
         self._me = me
         self._dropped = self._published = self._update_batches = 0
-        self._excused_until = self._ended_at = 0
+        self.excused_until = self._ended_at = 0
         self._last_in_company: tuple[int, Mapping[str, Work]] = 0, {}
         self._last_value: tuple[object, int] = None, 0
         self.follow(work, 0)
@@ -148,7 +149,7 @@ class SwarmProgress:
         idle = own.idle_from, own.idle_until
         # Where each update spans much of the run, the progress jumps although nobody is absent.
         jump = own.reached * max(self._update_batches - 1, 0) // max(own.batches, 1)
-        jump, self._ended_at = max(jump, self._excused_until - own.reached), 0
+        jump, self._ended_at = max(jump, self.excused_until - own.reached), 0
         if is_one_step:
             jump = max(jump, (batches - 1) * DONE // own.plan)
         # in a very short run, a single step of another member is a long time
@@ -165,16 +166,16 @@ class SwarmProgress:
         """
         own, batches = self.own, max(self._update_batches, self.unsent)
         until = own.reached + own.reached * batches // max(own.batches, 1)
-        self._excused_until = max(self._excused_until, until)
+        self.excused_until = max(self.excused_until, until)
 
     def end(self, value: int) -> None:
         """Take the progress at which this member stops; it may have jumped there after a pause."""
-        self._ended_at = min(value, self._excused_until)
+        self._ended_at = min(value, self.excused_until)
 
     def drop(self) -> None:
         """Take note that the batches which no update has yet are lost."""
         self._dropped = self.trained.batches
-        self._excused_until = self._ended_at = 0
+        self.excused_until = self._ended_at = 0
 
     # --- output ----------------------------------------------------------------------------------
 

@@ -28,15 +28,19 @@ _UNDER_WAY = DONE // 20
 """The others pause so early for a member, since each knows only the updates that have arrived."""
 
 
-def missed_after(last: Entry, work: Work, all_batches: int) -> int:
-    """Return `Entry.missed` of the update that follows `last`, and adds `work.batches`."""
+def missed_after(last: Entry, work: Work, all_batches: int, excused_until: int = 0) -> int:
+    """Return `Entry.missed` of the update that follows `last`, and adds `work.batches`.
+
+    Args:
+        excused_until: see `SwarmProgress.pause`.
+    """
     earned = work.batches * DONE // work.plan
     if all_batches:  # a batch of a member that outruns its plan spans less of the run
         earned = min(earned, work.batches * work.reached // all_batches)
     if not last.batches:
         return max(work.reached - earned, 0)
     # a slow member leaves a small gap before each update, and takes part all the same
-    gap = work.reached - last.reached - earned
+    gap = work.reached - max(last.reached, excused_until) - earned
     # On a slow link the progress lags by about an update, and catches up in jumps. A member that
     # has paused is behind it afterwards.
     is_ahead = all_batches * DONE >= work.reached * work.plan
