@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.loop.programs import join, meet, virtually
+from tests.loop.programs import Loops, join, meet, virtually
 from tests.loop.test_results import PLAIN
 
 X = torch.randn(16, 4, generator=torch.Generator().manual_seed(0))
@@ -249,8 +249,13 @@ def callback_of(library, **options):
 @pytest.mark.each_choice
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
+def test_what_any_hook_of_a_trainer_writes_is_kept(tmp_path, fit, order):
+    # the result is a mean over time, so how far it lags behind the last edit depends on the timing
+    fit_with_writing_hooks(Loops(overhead=0), tmp_path=tmp_path, fit=fit, order=order)
+
+
 @virtually
-def test_what_any_hook_of_a_trainer_writes_is_kept(loops, tmp_path, fit, order):
+def fit_with_writing_hooks(loops, tmp_path, fit, order):
     callback = callback_of(fit.__name__.removeprefix("fit_"), result="mean", **PLAIN)
     peer = loops.join("peer", other := Net(-1), shared=is_shared, **PLAIN)
     loops.use("trainer")
@@ -272,6 +277,7 @@ def test_what_any_hook_of_a_trainer_writes_is_kept(loops, tmp_path, fit, order):
     assert any(shown)
     torch.testing.assert_close(joined.unshared(), plain.unshared())
     assert joined.edited.item() == pytest.approx(35 / 2, abs=0.1)
+    assert other.edited.item() == pytest.approx(35 / 2, abs=0.001)
 
 
 @pytest.mark.slow

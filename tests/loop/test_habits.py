@@ -28,10 +28,10 @@ def program(habits, seed, options=None):
             run.train(steps)
             habit(run)
         run.train(STEPS - sum(habits.values()))
+        if run.swarm:  # a loop whose peers have left may not hand over before this
+            run.swarm.close()
     except TaskError as refusal:
         return str(refusal)
-    if run.swarm:
-        run.swarm.close()
     return run
 
 
