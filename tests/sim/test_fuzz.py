@@ -99,9 +99,11 @@ def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> No
 
 
 @pytest.mark.parametrize(
-    "seed",  # in 10 and 20, histories part; in 2134, a member restarts alone as others come
+    # in 10 and 20, histories part; in 2134, a member restarts alone as others come; in 30, one
+    # restarts during a split, and the others fetch its model afterwards
+    "seed",
     [
-        n if n in (10, 2134) else pytest.param(n, marks=pytest.mark.extended)
+        n if n in (10, 30, 2134) else pytest.param(n, marks=pytest.mark.extended)
         for n in (*range(2, 32), 2134)
     ],
 )

@@ -92,8 +92,8 @@ class Company:
         self._sealing = sealing
         self._completes = completes
         self._is_resumed = member.progress.own.batches > 0
-        self._is_searching = self._is_resumed and bool(member.progress.others)
-        self._began_at = self._incomplete_at = node.clock()
+        self._has_heard_nobody = self._is_resumed and bool(member.progress.others)
+        self._began_at = self._incomplete_at = self._cut_off_at = node.clock()
         self._waits = Waits(node.clock())
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
         self._known_since: dict[str, int] = {}
@@ -112,7 +112,9 @@ class Company:
         self._node.peers.reachability.misses_members = len(here) < len(seats)
         now = self._node.clock()
         is_heard = any(link.said.run for link in member.gossip.links.values())
-        self._is_searching &= not is_heard and now - self._began_at < VOUCHING_S
+        self._has_heard_nobody &= not is_heard
+        if self._has_heard_nobody and not progress.has_half(member.present):
+            self._cut_off_at = now
         if replaced := self._namesakes.replaced(progress.work.values(), self.present, now):
             member.gossip.roster.merge(replaced)
             member.wake()
@@ -129,7 +131,7 @@ class Company:
 
     def begin_anew(self) -> None:
         """Take note that the node has gone on to another run."""
-        self._completes = self._is_resumed = self._is_searching = False
+        self._completes = self._is_resumed = self._has_heard_nobody = False
         self._began_at, self._known_since, self._told = self._node.clock(), {}, set()
         self._waits = Waits(self._began_at)
         self._namesakes = Namesakes(self._member.seat, self._node.peers, is_resumed=False)
@@ -151,7 +153,11 @@ class Company:
         own weights, or part from the others by a last step, and then need their whole model.
         """
         is_behind = lag.is_far_behind(self._member.gossip, self._node.clock())
-        return is_behind or self._is_searching or self._has_yet_to_meet()
+        return is_behind or self._is_searching(self._began_at) or self._has_yet_to_meet()
+
+    def _is_searching(self, since: float) -> bool:
+        """Whether a restarted member may yet hear what the others hold."""
+        return self._has_heard_nobody and self._node.clock() - since < VOUCHING_S
 
     def _has_yet_to_meet(self) -> bool:
         """Whether this node seems alone only since the seats of the others have not arrived."""
@@ -296,7 +302,7 @@ class Company:
         why = f"{at_most}, since most of the data are there"
         if not progress.has_half(self._member.present):
             return self._wait_for(away, f"paused until {_names(away)} is back, {why}")
-        if self._is_searching:
+        if self._is_searching(self._cut_off_at):  # they are present before they are heard
             # a step from an older checkpoint would part the histories, and cost a whole model
             return _Wait(f"looking for {_names(progress.others.values())}")
         if stalled := [progress.others[key] for key in sorted(progress.stalled())]:

@@ -113,8 +113,10 @@ def _has_earlier_training(gossip: Gossip, link: Link) -> bool:
     A backlog does not arrive in the order of its training, so a part of it may be worse than none.
     """
     batches = gossip.log.batches
+    # one that fetches a model states the rows of that, and adds its own updates again afterwards
+    rows = link.first_rows if link.said.rank is None else link.rows
     return not batches.get(gossip.stream) and any(
-        min(row.batches, link.rows.get(one, NO_ROW).batches) > batches.get(one, 0)
+        min(row.batches, rows.get(one, NO_ROW).batches) > batches.get(one, 0)
         for one, row in link.first_rows.items()
     )
 
