@@ -233,13 +233,14 @@ class LoopLearner(Learner):
 
     def _is_due(self, mixed: GossipState) -> bool:
         plan, seconds = self._cues.plan, self._clock() - self._handed_at
-        if self._cues.is_called or not mixed.age or not self._copy.stems_from(mixed.x):
+        age = mixed.own_steps if mixed.is_giving_way else mixed.age
+        if self._cues.is_called or not age or not self._copy.stems_from(mixed.x):
             return True
         if seconds < plan.least_s:
             if self._steps >= self._steps_max or plan.training_s < plan.least_s:
                 self._warn_of_longer_cycles(plan.least_s)
             return False
-        if self._steps >= self._steps_max or self._steps > _LAG * mixed.age:
+        if self._steps >= self._steps_max or self._steps > _LAG * age:
             return True
         left_s = (plan.training_s if self.has_peers else plan.alone_s) - seconds
         # a wait for the processor is no training; reading it is too slow for every step
