@@ -54,6 +54,7 @@ def download(
         call=call,
         config=NodeConfig(),
         shuns=lambda peer: False,
+        first_weights=SimpleNamespace(differs=lambda peer: False),
         trust=SimpleNamespace(is_blocked=lambda peer: peer == blocked),
         throttle=SimpleNamespace(plan=None, can_afford=lambda _: True, on_download=lambda: None),
     )
