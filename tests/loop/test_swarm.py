@@ -188,7 +188,8 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(loops):
 @pytest.mark.parametrize("is_catch_up", [False, True])
 def test_reading_the_mixed_arrays_does_not_undo_the_mixing(is_catch_up):
     learner = LoopLearner(weights := ArrayWeights(np.zeros(1), None, {}), None, 0)
-    learner.load(node := SimpleNamespace(x=np.zeros(1, np.float32), mixes=0, age=0))
+    node = SimpleNamespace(x=np.zeros(1, np.float32), mixes=0, age=0, is_giving_way=False)
+    learner.load(node)
     learner.advance(node, 1, None)
     node.x, node.mixes = np.add(node.x, 100, out=None if is_catch_up else node.x), 1
     own = weights.tree()
