@@ -60,6 +60,7 @@ CLAIMS = [
         ShareUpdates: payload
         SharedUpdates: payload
         status: distance sketch
+        extension: first
         """,
     ),
     claim("second moments", "second moments", "extension: moments"),
