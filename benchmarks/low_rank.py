@@ -44,7 +44,6 @@ def measure(width: int, layers: int, repeats: int) -> dict[str, Any]:
     def exchange(codec: str, now: float) -> tuple[float, int]:
         began, opened = time.process_time(), a.open("b", now)
         if codec == LOW_RANK:
-            directions.on_wanted()
             list(directions.follow(update))
             snapshot = a.low_rank_snapshot(opened, directions, now)
         else:

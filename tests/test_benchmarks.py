@@ -353,3 +353,7 @@ def test_a_call_is_timed_on_the_given_package_and_only_if_it_works(load, tmp_pat
     assert min(row["cpu ratio"], row["wall ratio"], row["peak ratio"]) > 0
     with pytest.raises(SystemExit, match="this package is broken"):
         calls.measure("start_node", "small", [tmp_path, ours], range(1))
+
+
+def test_the_timed_exchange_of_low_rank_has_fewer_bytes_than_one_in_the_near_codec(load):
+    assert 0 < load("low_rank").measure(70, 1, 1)["ratio of bytes"] < 0.5
