@@ -172,14 +172,17 @@ class NodeProcess:
 
     async def wait_for_exit(self) -> bool:
         """Wait for the process to exit; kill it and return False if it takes too long."""
+        process = self._process  # a restart may replace it meanwhile
+        if process is None:
+            return True
         with suppress(TimeoutError):
             async with asyncio.timeout(STOPPING_S):
-                while self._process is not None and self.exit_code is None:  # noqa: ASYNC110
+                while process.poll() is None:  # noqa: ASYNC110
                     await asyncio.sleep(TICK_S)
-        if self._process is None or self.exit_code is not None:
+        if process.poll() is not None:
             return True
-        send_signal(self._process, "SIGKILL")
-        self._process.wait()
+        send_signal(process, "SIGKILL")
+        process.wait()
         return False
 
     def exit_report(self, lines: int = 6) -> str:

@@ -220,6 +220,21 @@ async def test_a_node_that_does_not_exit_in_time_is_killed_and_named(
     )
 
 
+async def test_the_grace_period_of_a_stop_does_not_kill_the_next_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pfl.scenario.process_engine.processes.STOPPING_S", 0.3)
+    async with running_stage(tmp_path, scenario(1)) as stage:
+        node = stage.nodes[0]
+        await come_true(lambda: (node.state_dir / "up").exists())
+        stage.stop(0)
+        await asyncio.sleep(0)  # the grace period begins
+        node._process.wait()  # blocks the loop, so that the restart is the first to see the exit
+        assert stage.start(0)
+        await asyncio.sleep(0.6)
+        assert (node.starts, node.exit_code) == (2, None)
+
+
 async def test_a_run_begins_when_each_has_trained_and_found_all_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
