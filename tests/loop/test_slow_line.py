@@ -9,43 +9,58 @@ from tests.loop.programs import Loops, join, meet
 pytestmark = pytest.mark.slow
 
 STEPS = 40
-START, OWN, PEERS = np.random.default_rng(0).standard_normal((3, 100, 150), np.float32) / 20
 
 
-def beside_a_peer(program):
+def first_weights_and_ways(shape):
+    return np.random.default_rng(0).standard_normal((3, *shape), np.float32) / 20
+
+
+def beside_a_peer(program, shape=(100, 150)):
     """Run a program after some steps of full rank; return the share of them that its peer has."""
     loops, left = Loops(conditions=Conditions(shared_bytes_per_s=1e5)), []
+    start, own, peers = first_weights_and_ways(shape)
 
     def leaving():
-        with join(weights := START.copy(), train={"momentum": 0}) as swarm:
+        with join(weights := start.copy(), train={"momentum": 0}) as swarm:
             meet(swarm)
             for _ in range(STEPS):
-                weights = swarm.mix(weights + 0.1 * OWN)
+                weights = swarm.mix(weights + 0.1 * own)
             assert swarm.status()["members"][-1]["link"].startswith("low-rank")
             program(swarm, weights)
         left.append(True)
 
     def staying():
-        with join(weights := START.copy(), train={"momentum": 0}) as swarm:
+        with join(weights := start.copy(), train={"momentum": 0}) as swarm:
             meet(swarm)
             while not left:
-                weights = swarm.mix(weights + 0.1 * PEERS)
+                weights = swarm.mix(weights + 0.1 * peers)
             return swarm.sync()
 
     _, weights = loops.together(a=leaving, b=staying)
-    ways = np.stack([OWN.ravel(), PEERS.ravel()], axis=1)
-    return np.linalg.lstsq(ways, (weights - START).ravel(), rcond=None)[0][0] / (0.1 * STEPS)
+    ways = np.stack([own.ravel(), peers.ravel()], axis=1)
+    return np.linalg.lstsq(ways, (weights - start).ravel(), rcond=None)[0][0] / (0.1 * STEPS)
 
 
 def test_a_loop_that_closes_leaves_its_peer_half_of_its_steps_in_all_directions():
     assert beside_a_peer(lambda *_: None) > 0.4
 
 
+def test_it_does_so_also_after_many_exchanges_without_a_step():
+    """Those of `sync` carry only parts of a large model, so they are no substitute."""
+
+    def program(swarm, _):
+        for _ in range(5):
+            swarm.sync()
+
+    assert beside_a_peer(program, (300, 400)) > 0.4
+
+
 def test_sync_waits_for_exchanges_of_its_own_while_that_of_a_cycle_awaits_its_turn():
     def program(swarm, weights):
+        _, own, _ = first_weights_and_ways(weights.shape)
         counters = swarm._session.thread.node.recorder.counters
         for _ in range(5):
-            weights = swarm.mix(weights + 0.1 * OWN)
+            weights = swarm.mix(weights + 0.1 * own)
             before = counters.initiator.total()
             swarm.sync()
             assert counters.initiator.total() >= before + 2
