@@ -4,7 +4,7 @@ Every program ends. Its progress never falls, and none of its epochs is empty. I
 weights that its disk has sealed. A complete end has each member once, the same bits at all of them,
 the whole schedule, no training that was done twice, and a loss near that of the undisturbed run;
 nearer if it comes without a warning. Members that count each other in a meeting get the same mean,
-and hold the same bits unless they are warned.
+and hold the same bits unless they are warned. A start is refused only after a complete end.
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from string import ascii_lowercase
 
 import numpy as np
 
-from p2pfl.errors import RunError
+from p2pfl.errors import RunError, StateError
 from p2pfl.sim.loop import HOST
 from p2pfl.sim.threads import sleep
 from tests.loop import epochs
@@ -140,6 +140,9 @@ class _Run:
             if script := await self._loops.run(host.name, self._scripts[host]):
                 self._ended.add(host)
                 self._check_end(host, script)
+        except StateError as error:
+            self.mishaps.tell(f"{host.name} raises {error!r}")
+            self._check_refusal(host, error)
         except (RunError, ZeroDivisionError) as error:
             self.mishaps.tell(f"{host.name} raises {error!r}")
             if "from a backup" in str(error):
@@ -203,6 +206,14 @@ class _Run:
             self._failures.append(
                 f"{host.name} has a loss of {loss:.3f} for {self._undisturbed:.3f}"
             )
+
+    def _check_refusal(self, host, error):
+        """The scripts give no `resume`, so a start after a complete end must ask for it."""
+        result = host.disk.listing().sealed
+        sealed = result and result.provenance.sealed
+        is_complete = sealed and sealed.is_final and not sealed.shortfall
+        if not (is_complete and "has finished a run before" in str(error)):
+            self._failures.append(f"{host.name} cannot start again: {error}")
 
     def _check_repeats(self, host):
         """The loss seldom shows them, since the rest of so easy a run makes up for them."""

@@ -12,6 +12,7 @@ import pytest
 
 from p2pfl.core.exchange import low_rank_flows
 from p2pfl.scenario.spec import Scenario
+from p2pfl.sim.faults import Conditions
 from tests.sim.fuzz import OWN_WORLDS, report
 from tests.sim.swarm_fuzz import (
     CALM_S,
@@ -22,6 +23,7 @@ from tests.sim.swarm_fuzz import (
     quiet_s,
     scenario_of,
 )
+from tests.sim.troubles import Troubles
 
 pytestmark = pytest.mark.slow
 
@@ -110,6 +112,21 @@ def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> No
 def test_runs_by_epochs_end_well_under_random_troubles(seed: int) -> None:
     result = OWN_WORLDS["epochs"](seed)
     assert not result.failures, report("epochs", seed, result)
+
+
+@pytest.mark.extended
+def test_a_script_that_is_started_after_its_end_is_refused_and_that_is_no_failure() -> None:
+    def starts(troubles: Troubles, _: float) -> list[tuple[object, ...]]:
+        hosts = troubles._world.hosts
+        return [(at, troubles.start, host) for at in (0, *range(70, 90)) for host in hosts]
+
+    with (
+        patch.object(Troubles, "plan", starts),
+        patch("tests.sim.epochs_fuzz.conditions_of", lambda _: Conditions()),
+    ):
+        result = OWN_WORLDS["epochs"](0)
+    assert not result.failures, report("epochs", 0, result)
+    assert any("has finished a run before" in line for line in result.story)
 
 
 def test_the_fuzzer_generates_every_kind_of_fault() -> None:
