@@ -120,7 +120,7 @@ Examples:
   p2pfl node scans/ --swarm derm                       a folder per class
   p2pfl node digits-numpy --swarm kitchen --shard 1/3  on the first laptop
   p2pfl node digits-numpy --join CODE --shard 2/3      on the second
-  p2pfl node --no-data --join CODE --peer HOST:PORT    on a reachable host
+  p2pfl node --no-data --join invitation.txt           on a reachable host
   p2pfl node my_task.py --peer 192.168.1.5:4000       where mDNS is blocked
   p2pfl node my_task.py --config node.toml --set gossip.codec=int8
   p2pfl node my_task.py --key-file swarm.key          one key for a fleet
