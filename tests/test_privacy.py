@@ -126,11 +126,12 @@ batch_size = 128
         (EXAMPLES / "tumours.py", "cannot be tried: layer 'instrument' is BatchNorm1d"),
     ],
 )
-def test_peek_shows_what_is_read_and_never_says_safe(task, message, tmp_path):
+def test_peek_shows_what_is_read_and_never_says_safe(task, message, tmp_path, caplog):
     if task == "large_batches.py":
         (task := tmp_path / task).write_text(LARGE_BATCHES)
     ran = CliRunner().invoke(cli, ["peek", str(task), "--out", str(tmp_path / "a.png"), "--json"])
     assert message in ran.stderr
+    assert "restore" not in ran.stderr + caplog.text, "the victim's warnings are not for the user"
     assert "safe" not in ran.stderr.replace(str(tmp_path), "")
     assert not any(one["read"] for one in json.loads(ran.stdout)["results"] if one["epsilon"])
     assert (tmp_path / "a.png").exists() == (task == "digits-numpy")

@@ -32,6 +32,7 @@ from p2pfl.scenario.sim_engine.spans import Recognition, bases_along_records, re
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
 from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.quiet_log import quiet_log
 
 RECORDS = 400
 STEPS = {"curious": 130, "trap": 35}
@@ -92,7 +93,8 @@ class Peek:
                 if clock() < deadline:
                     await asyncio.sleep(_STEP_S)
 
-        with one_thread():
+        # the victim takes a trap for a restore, and would tell the user how to undo it
+        with one_thread(), quiet_log("p2pfl"):
             world.play(script)
         if world.deaths:
             raise TaskError(min(world.deaths.values()))

@@ -6,10 +6,7 @@ Of several frames the middle one is taken. The order of the steps is that of DIC
 from __future__ import annotations
 
 import io
-import logging
 import zlib
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -42,6 +39,7 @@ from p2pfl.products.media.images.content import (
     check_pixels,
 )
 from p2pfl.products.media.images.levels import stretched, used_bits, windowed
+from p2pfl.support.quiet_log import quiet_log
 from p2pfl.support.text import printable
 from p2pfl.support.units import size_text
 
@@ -55,7 +53,8 @@ def decode_dicom(data: bytes, *, is_as_0_4: bool = False) -> tuple[NDArray[np.ui
         BrokenImageError: it has no image, too large a one, or needs another decoder.
         Exception: whatever pydicom raises for a damaged file.
     """
-    with _without_log():
+    # pydicom logs each departure from the standard, with the patient's values
+    with quiet_log("pydicom"):
         _check_inflated_size(data)
         dataset = pydicom.dcmread(io.BytesIO(data), force=True)
         if not any(keyword in dataset for keyword in _PIXEL_DATA):
@@ -172,15 +171,3 @@ def _first(value: Any) -> float | None:
     if isinstance(value, MultiValue):
         value = value[0]
     return None if value in (None, "") else float(value)
-
-
-@contextmanager
-def _without_log() -> Iterator[None]:
-    """Silence pydicom, which logs each departure from the standard, with the patient's values."""
-    logger = logging.getLogger("pydicom")
-    level = logger.level
-    logger.setLevel(logging.CRITICAL)
-    try:
-        yield
-    finally:
-        logger.setLevel(level)
