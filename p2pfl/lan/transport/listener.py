@@ -27,7 +27,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
@@ -44,6 +44,7 @@ from p2pfl.lan.transport.readiness import Readiness
 from p2pfl.lan.transport.sockets import ListeningSockets
 from p2pfl.machine.forks import close_on_fork
 from p2pfl.machine.worker import background
+from p2pfl.node.work import MOST_ADDED_S, STALLED_S, RunningTimeout
 from p2pfl.ports import Service
 
 if TYPE_CHECKING:
@@ -157,6 +158,11 @@ class Connection:
     has_requested: bool = False
     unread_bytes: int = 0
     unread_since: float = 0.0
+    _stalled_before_s: float = field(default_factory=lambda: STALLED_S.get()())
+
+    def running_s(self, now: float) -> float:
+        """Its age without this node's stalls, during which a request may have waited unread."""
+        return now - self.since - min(STALLED_S.get()() - self._stalled_before_s, MOST_ADDED_S)
 
     @property
     def is_closed(self) -> bool:
@@ -356,7 +362,7 @@ class Listener:
         """Attach a connection to its handler, after a TLS handshake if one is required."""
         loop, context = asyncio.get_running_loop(), None
         try:
-            async with asyncio.timeout(HANDSHAKE_S):
+            async with RunningTimeout(HANDSHAKE_S, MOST_ADDED_S):
                 if self._credentials is not None:
                     await self._readiness.wait(connection.socket)
                     if not _speaks_tls(connection.socket):
@@ -367,7 +373,7 @@ class Listener:
                     lambda: connection.handler,
                     connection.socket,
                     ssl=context,
-                    ssl_handshake_timeout=HANDSHAKE_S if context else None,
+                    ssl_handshake_timeout=HANDSHAKE_S + MOST_ADDED_S if context else None,
                     ssl_shutdown_timeout=_SHUTDOWN_S if context else None,
                 )
             tls = connection.transport.get_extra_info("ssl_object")
@@ -508,7 +514,7 @@ class Listener:
             self._sweep()
             now, now_wall = time.monotonic(), self._wall()
             for one in list(self._connections.values()):
-                if not one.has_requested and now - one.since > self._idle_timeout_s:
+                if not one.has_requested and one.running_s(now) > self._idle_timeout_s:
                     self._drop(one, f"sent no request for {self._idle_timeout_s:g} s")
                 elif one.handover_key is not None and now - one.since > _HANDOVER_S:
                     self._drop(one, f"took more than {_HANDOVER_S:g} s to ask for a key")
