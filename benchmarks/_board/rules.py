@@ -20,7 +20,7 @@ test shows the fault that each prevents. Three of them have no switch.
 
 `calls` and `after-call` save bytes rather than gain accuracy, as in the case `script-joined`.
 
-The simulator has no CPU time, so judge a rule that depends on it by
+The simulator only estimates CPU time, so judge a rule that depends on it by
 `two_machines.py p2pfl --without RULE`.
 """
 
