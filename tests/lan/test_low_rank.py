@@ -11,6 +11,7 @@ import pytest
 
 from p2pfl.core.codecs import LOW_RANK, Encoded
 from p2pfl.core.events import Exchanged
+from p2pfl.core.low_rank.shapes import shapes_of
 from p2pfl.core.wire import wire
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.transport.bodies import SMALL_BYTES
@@ -36,11 +37,13 @@ async def test_two_nodes_keep_the_sum_of_their_updates(monkeypatch, has_keys):
         "throttle": {"rate_bytes_per_s": 3e6},
     }
     nodes, journals = [], [Memory(awaits_bugs=True), Memory(awaits_bugs=True)]
+    # the budget may raise the rank at any time
+    sizes = [shapes_of(LAYOUT, rank).reply_nbytes for rank in (12, 24, 48)]
+    of_low_rank = {("initiator", "flow", size) for size in sizes}
 
     def flows(journal):
-        kind = "initiator", "flow", SHAPES.reply_nbytes
         found = journal.of(Exchanged)
-        return sum((e.role, e.outcome, e.bytes_in) == kind and e.distance > 0 for e in found)
+        return sum((e.role, e.outcome, e.bytes_in) in of_low_rank and e.distance > 0 for e in found)
 
     async with AsyncExitStack() as stack:
         for index, name in enumerate(("anna", "boris")):
