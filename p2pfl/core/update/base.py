@@ -55,6 +55,13 @@ class Base:
         self.keeps_flows = False
         self._earlier_flow = None
 
+    def flow(self, x: Vector, at: slice) -> Vector:
+        """Return a chunk of what exchanges have done to x since `add`; it needs `keeps_flows`."""
+        flow = x[at] - self.weights[at]
+        if self._earlier_flow is not None:
+            flow += self._earlier_flow[at]
+        return flow
+
     def add(
         self,
         x: Vector,
@@ -72,10 +79,7 @@ class Base:
             part, added = x[at], delta[at]
             delta_squared += squared(added)
             if of_flows is not None:
-                flow = part - self.weights[at]
-                if self._earlier_flow is not None:
-                    flow += self._earlier_flow[at]
-                of_flows.learn(at, flow, added)
+                of_flows.learn(at, self.flow(x, at), added)
             part += added
             if learning is not None:
                 self.weights[at] = part

@@ -205,7 +205,7 @@ class UpdateRule:
             self.trust.guard.forget_updates()
         elif self.trust is not None:
             rate = share * self.schedule.own.rate
-            kept = yield from self.trust.admitted(x, delta, rate, self._steps)
+            kept = yield from self.trust.admitted(x, delta, estimate.base, rate, self._steps)
             if resets != self._resets:  # the weights were replaced meanwhile
                 return 0.0
             if kept < 1:

@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Generator
+from collections.abc import Callable, Generator
+from functools import partial
 from itertools import accumulate, pairwise
 
 import numpy as np
 
 from p2pfl.core.parameters import Layout, Vector, chunks, squared
-from p2pfl.core.update.base import Delta
+from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.guard import Guard
 
 TRUST_RATIO = 0.003
@@ -45,13 +46,14 @@ class Trust:
         self._ends = list(accumulate(entry.size for entry in layout.entries))
 
     def admitted(
-        self, x: Vector, delta: Delta, rate: float, steps: int
+        self, x: Vector, delta: Delta, base: Base, rate: float, steps: int
     ) -> Generator[None, None, float]:
         """Show the guard an update of x at this learning rate; return the share to apply."""
-        length = yield from self._norm(delta)
-        share = self.guard.on_update(length / rate, steps) if rate else 1.0
+        length = yield from self._norm(delta.__getitem__)
+        mixed = (yield from self._norm(partial(base.flow, x))) if base.keeps_flows else 0.0
+        share = self.guard.on_update(length / rate, steps, mixed / rate) if rate else 1.0
         if share < 1:
-            trusted = steps * TRUST_RATIO * max((yield from self._norm(x)), NORM_MIN)
+            trusted = steps * TRUST_RATIO * max((yield from self._norm(x.__getitem__)), NORM_MIN)
             share = min(max(share, trusted / length), 1.0)
         return share
 
@@ -70,11 +72,11 @@ class Trust:
                 if step > limit:
                     part *= np.float32(limit / step)
 
-    def _norm(self, values: Delta) -> Generator[None, None, float]:
+    def _norm(self, chunk: Callable[[slice], Vector]) -> Generator[None, None, float]:
         """Leaves out running statistics, which have the inputs' scale and move at any rate."""
         total = 0.0
         for at in chunks(self._trained_size):
             if at.start:
                 yield
-            total += squared(values[at])
+            total += squared(chunk(at))
         return math.sqrt(total)

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import Entry, Layout, chunks
+from p2pfl.core.update.base import Base
 from p2pfl.core.update.guard import RECOVERY_CYCLES, SHARE_MIN, SPIKE, Guard
 from p2pfl.core.update.momentum import LONG_CYCLE
 from p2pfl.core.update.trust import NORM_MIN, TRUST_RATIO, Trust
@@ -62,11 +63,11 @@ def test_a_longer_cycle_and_the_first_peer_make_no_spike():
     assert share_after([100] * 10, guard=guard) == 1
 
 
-def admitted(trust, move, statistics=0.0):
+def admitted(trust, move, statistics=0.0, flow=(0, 0)):
     """Of an update that moves each of 4 weights of 50 so far, in 10 steps."""
     x, delta = np.float32([50, 0]).repeat(4), np.float32([move, statistics]).repeat(4)
     with pytest.raises(StopIteration) as end:
-        next(trust.admitted(x, delta, 0.1, 10))
+        next(trust.admitted(x, delta, Base(x - np.float32(flow).repeat(4)), 0.1, 10))
     return end.value.value
 
 
@@ -82,6 +83,20 @@ def test_a_spike_is_shortened_only_as_far_as_it_exceeds_the_ratio(usual, spike, 
     assert [admitted(trust, usual) for _ in range(10)] == [1] * 10
     assert admitted(trust, usual, statistics=1e6) == trust.guard.share == 1
     assert spike * admitted(trust, spike) == pytest.approx(applied)
+
+
+@pytest.mark.parametrize(
+    ("flow", "cycles_later", "applied"),
+    [((11, 0), 0, 10), ((11, 0), 1, 10), ((11, 0), 2, SPIKE), ((5, 0), 0, 5), ((0, 11), 0, SPIKE)],
+)
+def test_an_update_is_no_spike_if_mixing_has_just_moved_the_weights_farther(
+    flow, cycles_later, applied
+):
+    trust = Trust(Layout((Entry("weight", (4,)), Entry("norm.running_mean", (4,)))))
+    moves, flows = [1] * 12 + [10], {12 - cycles_later: flow}
+    shares = [admitted(trust, move, flow=flows.get(n, (0, 0))) for n, move in enumerate(moves)]
+    assert 10 * shares[-1] == pytest.approx(applied)
+    assert trust.guard.share == (1 if applied == 10 else 0.5)
 
 
 class Observed(Quadratic):
