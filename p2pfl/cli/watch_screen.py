@@ -6,7 +6,9 @@ untrusted.
 
 from __future__ import annotations
 
+import asyncio
 import sys
+import time
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from typing import ClassVar, TypeAlias
@@ -32,6 +34,9 @@ ROWS_MAX = 200
 
 WIDE = 120
 """Terminal width from which the panes are laid out in two columns."""
+
+_REST_MAX_S = 5.0
+"""A drawing can take any time if the process is suspended meanwhile; the rest after it must not."""
 
 _EVENTS = {"happened": "timeline", "merged": "latest exchanges"}
 _COLOURS = {
@@ -160,7 +165,7 @@ class Nodes(DataTable[Text]):
 
 
 class WatchApp(App[None]):
-    """Draws each snapshot until the user quits."""
+    """Draws the newest snapshot until the user quits."""
 
     CSS = _CSS
     ENABLE_COMMAND_PALETTE = False
@@ -180,6 +185,7 @@ class WatchApp(App[None]):
     def __init__(self, snapshots: AsyncGenerator[Snapshot, None]) -> None:
         super().__init__()
         self._snapshots = snapshots
+        self._newest: asyncio.Queue[Snapshot] = asyncio.Queue(1)
         self._view: View | None = None
         self._sorted_by, self._is_reversed = 0, False
 
@@ -205,6 +211,7 @@ class WatchApp(App[None]):
         """Start consuming snapshots."""
         self.query_one(Nodes).focus()
         self.run_worker(self._follow())
+        self.run_worker(self._draw())
 
     def on_resize(self, event: events.Resize) -> None:
         """Switch between one and two columns of panes."""
@@ -213,7 +220,23 @@ class WatchApp(App[None]):
     async def _follow(self) -> None:
         async with aclosing(self._snapshots) as snapshots:
             async for snapshot in snapshots:
-                self._show(snapshot)
+                if self._newest.full():
+                    self._newest.get_nowait()
+                self._newest.put_nowait(snapshot)
+
+    async def _draw(self) -> None:
+        """Draw the newest snapshot, and then rest for as long as that took.
+
+        A key needs many turns of the event loop to take effect. Without the rest, a device that
+        draws more slowly than the views arrive would spend each of those turns on a drawing.
+        """
+        while True:
+            snapshot = await self._newest.get()
+            began, drawn = time.monotonic(), asyncio.Event()
+            self._show(snapshot)
+            self.call_after_refresh(drawn.set)
+            await drawn.wait()
+            await asyncio.sleep(min(time.monotonic() - began, _REST_MAX_S))
 
     def _show(self, snapshot: Snapshot) -> None:
         view, source, is_live = snapshot

@@ -19,6 +19,7 @@ from aiohttp.test_utils import RawTestServer
 from click.testing import Result
 
 from p2pfl.cli.watch import Snapshot, _print_lines, follow
+from p2pfl.dashboard.server import EVERY_S
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
@@ -368,6 +369,7 @@ async def is_clean(tmux: Tmux) -> bool:
 @pytest.mark.slow
 async def test_watch_is_interactive_on_a_terminal_and_restores_it(tmp_path: Path) -> None:
     node = server(0, 12, throttled=["training paused until 07:00"])
+    node.every_s = EVERY_S  # as a real node; a starved machine cannot even parse ten a second
     async with node.running(), terminal(tmp_path, 80, 24) as tmux:
         await tmux.until(lambda seen: "$" in seen)
         watch = f"{' '.join(COMMAND)} {node.address}; echo exit code $?"

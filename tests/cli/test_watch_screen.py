@@ -38,18 +38,18 @@ async def shown(
     *views: dict[str, Any], size: tuple[int, int] = LARGE
 ) -> AsyncIterator[tuple[WatchApp, Pilot[None]]]:
     """The screen, once the last of these views is drawn."""
-    drawn = asyncio.Event()
+    parsed = [View(json.loads(json.dumps(one))) for one in views]
 
     async def snapshots() -> AsyncGenerator[Snapshot, None]:
         yield Snapshot(None, "looking for nodes", is_live=False)
-        for one in views:
-            yield Snapshot(View(json.loads(json.dumps(one))), "following anna (h:1)", is_live=True)
-        drawn.set()
+        for one in parsed:
+            await asyncio.sleep(0)
+            yield Snapshot(one, "following anna (h:1)", is_live=True)
         await asyncio.Event().wait()
 
     app = WatchApp(snapshots())
     async with asyncio.timeout(TIMEOUT_S), app.run_test(size=size) as pilot:
-        await drawn.wait()
+        await until(pilot, lambda: app._view is parsed[-1] if views else "looking" in text(app))
         await pilot.pause()
         yield app, pilot
 
@@ -144,6 +144,24 @@ async def test_the_cursor_stays_on_its_node_and_its_curve_stands_out() -> None:
         app._show(Snapshot(View(later), "following anna", is_live=True))
         await pilot.pause()
         assert (table.scroll_offset, table.selected) == (top, selected)
+
+
+async def test_views_that_arrive_while_one_is_drawn_are_skipped_but_for_the_newest(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    drawn: list[Snapshot] = []
+    show = WatchApp._show
+
+    def count(app: WatchApp, snapshot: Snapshot) -> None:
+        drawn.append(snapshot)
+        show(app, snapshot)
+
+    monkeypatch.setattr(WatchApp, "_show", count)
+    # one view in each turn of the event loop, as on a device that is too slow for them
+    views = [view(0, swarm=f"number-{number}") for number in range(30)]
+    async with shown(*views, size=USUAL) as (app, pilot):
+        await until(pilot, lambda: "swarm 'number-29'" in text(app))
+    assert len(drawn) < len(views) / 2
 
 
 async def test_the_help_explains_keys_and_columns() -> None:
