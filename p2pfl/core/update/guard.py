@@ -4,8 +4,8 @@ Such spikes show a rate near the highest that the model bears, and come before i
 cause them too, so the usual length follows them, and the ratio grows back while updates stay calm.
 
 Where data differ and exchanges are rare, each moves the model far, and the next updates take some
-of that back. So an update is no spike if mixing has just moved the model farther. Those of a model
-that diverges are longer than its flows, and also come between exchanges.
+of that back. So an update is no spike if mixing has just moved the model farther. A model that
+diverges is still found, since it also has spikes between exchanges, and some outgrow its flows.
 
 The guard reads only movements, so it needs no loss, which a loop may not give. A rising loss
 would also show the trouble too late. It keeps nothing over a restart: it settles within a few
