@@ -13,20 +13,18 @@ STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
 DEMO_STAMP := $(VENV)/.installed-demo
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
-# The pinned versions have no wheels for Python 3.15, and ray and onnxruntime have none at all.
-ifeq ($(shell $(firstword $(wildcard $(BIN)/python) $(PYTHON)) -c 'import sys; print(sys.version_info >= (3, 15))' 2>/dev/null),True)
-PINS :=
-EXTRAS := all,dev,docs,media
-TORCH := torch
-else
 PINS := -c constraints.txt
-EXTRAS := all,dev,docs,media,onnx,ray
 TORCH := $(shell grep '^torch==' constraints.txt)
+# onnxruntime and ray have no wheels for Python 3.15, which is why .python-version says 3.14.
+ifeq ($(shell $(firstword $(wildcard $(BIN)/python) $(PYTHON)) -c 'import sys; print(sys.version_info >= (3, 15))' 2>/dev/null),True)
+EXTRAS := all,dev,docs,media
+else
+EXTRAS := all,dev,docs,media,onnx,ray
 endif
 TORCH_CPU_INDEX := https://download.pytorch.org/whl/cpu
 
-# Exit code 0 if .venv was made to its end (pip, then activate), here, by a Python that is still there.
-IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; at = sys.prefix; \
+# Exit code 0 if .venv was made to its end (pip, then activate), here, by a Python that is still there and new enough.
+IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; assert sys.version_info >= (3, 14); at = sys.prefix; \
 	text = open(at + "/bin/activate").read(); \
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
@@ -43,11 +41,11 @@ SLOWEST ?= 5
 SEEDS ?= 1000
 SECONDS ?= 600
 
-install: $(STAMP)  ## for developers: .venv with torch and every tool, about 2.5 GB
+install: $(STAMP)  ## for developers: .venv with torch and every tool, 7 GB with torch's CUDA build
 
 define ENVIRONMENT
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-		|| { echo "p2pfl needs Python 3.11 or newer; try: make PYTHON=python3.12 $(MAKECMDGOALS)"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' \
+		|| { echo "p2pfl needs Python 3.14 or newer; try: make PYTHON=python3.14 $(MAKECMDGOALS)"; exit 1; }
 	@$(IS_WHOLE) || $(PYTHON) -m venv --clear $(VENV) || { echo "no environment could be made;" \
 		"on Debian or Ubuntu: sudo apt install python3-venv, then again: make $(MAKECMDGOALS)"; exit 1; }
 	@echo "installing into $(VENV) ..."

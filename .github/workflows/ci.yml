@@ -22,7 +22,7 @@ jobs:
     # The tests with real links make network namespaces, which needs a privileged container.
     runs-on: ubuntu-latest
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     timeout-minutes: 45
     steps:
@@ -48,7 +48,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - name: Install
         # The extra `all` without torch, as in `make test-lowest`.
         run: >-

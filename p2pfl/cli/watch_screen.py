@@ -99,31 +99,38 @@ class Plot(Widget):
         self._top = top
 
     def render(self) -> Text:
-        """Draw the curves and axes."""
-        plotext.clear_figure()
-        plotext.theme("clear")
-        plotext.frame(False)
-        plotext.plotsize(*self.size)
+        """Draw the legend, the curves and the axes."""
+        figure = plotext.figure
+        figure.clear()
+        figure.theme("colorless")
+        figure.axes(False)
+        plotext.terminal.limit(False, False)  # or it keeps the terminal's size at its import
+        figure.plot_size(self.size.width, max(1, self.size.height - 1))
         # textual writes to standard error, whose encoding may lack braille
         encoding = (getattr(sys.__stderr__, "encoding", None) or "").lower()
         marker = "braille" if encoding.startswith("utf") else "*"
         times: list[float] = []
         values = [] if self._top is None else [0.0, self._top]
+        legend = Text()  # plotext's own is a box, which would hide a small plot
         for points, colour, name in self.curves:
-            known = [point for point in points if point[1] is not None]
+            # plotext fails if the range overflows, as a byzantine node's values can make it
+            known = [(at, min(max(y, -1e300), 1e300)) for at, y in points if y is not None]
             if known:
-                plotext.plot(*zip(*known, strict=True), marker=marker, color=colour, label=name)
+                columns = zip(*known, strict=True)
+                figure.draw(figure.signal(*columns, marker=plotext.marker(marker, colour)).lines())
                 times += [known[0][0], known[-1][0]]
-                values += [value for _, value in known if value is not None]
+                values += [value for _, value in known]
+                if name is not None:
+                    legend += Text.from_ansi(plotext.colorize(f"{name}  ", colour).string())
         if not times:
             return Text("nothing was measured yet", "dim")
         if self._top is not None:
-            # plotext crashes on values outside the limits, which a byzantine node may report
-            plotext.ylim(min(values), max(values))
+            figure.ruler("y").lim(min(values), max(values))
         steps = max(1, self.size.width // 20)
         ticks = [min(times) + (max(times) - min(times)) * i / steps for i in range(steps + 1)]
-        plotext.xticks(ticks, [clock(at) for at in ticks])
-        return Text.from_ansi(plotext.build())
+        figure.ruler("x").ticks(ticks, [clock(at) for at in ticks])
+        legend.truncate(self.size.width)
+        return Text.assemble(legend, "\n", Text.from_ansi(figure.build().string()))
 
 
 class Nodes(DataTable[Text]):

@@ -12,7 +12,7 @@ from textual.pilot import Pilot
 from textual.widgets import Input
 
 from p2pfl.cli.watch import Snapshot
-from p2pfl.cli.watch_screen import ROWS_MAX, Nodes, WatchApp
+from p2pfl.cli.watch_screen import ROWS_MAX, Nodes, Plot, WatchApp
 from p2pfl.cli.watch_view import View
 from tests.cli.watch_server import heard_of, id_of, node_row, view
 
@@ -81,6 +81,13 @@ async def test_a_large_screen_shows_the_whole_view() -> None:
         scale = {line[:4] for line in drawn if line[:1].isdigit()}
         assert {"0.00", "1.00"} <= scale, text(app)
         assert max(scale) == "1.00"
+
+
+async def test_a_plot_spans_the_most_distant_values_that_a_node_can_report() -> None:
+    async with shown(view(0, 2)) as (app, pilot):
+        points = [(0.0, 1.7e308), (60.0, -1.7e308)]
+        app.query_one("#distance", Plot).curves = [(points, "cyan", "wild")]
+        await until(pilot, lambda: "wild" in text(app))
 
 
 async def test_the_screen_follows_the_size_of_the_terminal_and_tab_shows_each_pane() -> None:

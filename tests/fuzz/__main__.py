@@ -40,7 +40,7 @@ def main(argv: list[str] | None = None) -> int:
             parser.error("--replay needs one --target")
         return replay(names[0], options.replay)
     if find_spec("atheris") is None:
-        print("fuzzing needs atheris: pip install 'atheris>=2.3' (Linux, x86-64)", file=sys.stderr)
+        print("fuzzing needs atheris: pip install 'atheris>=3.1' (Linux, x86-64)", file=sys.stderr)
         return 2
     share = max(options.seconds / len(names), _SHORTEST_S)
     kept = [path for name in names for path in hunt(name, share)]

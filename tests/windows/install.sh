@@ -24,12 +24,12 @@ fi
 
 rm -rf "$dir"/{apt,py,torch}
 CONDA_OVERRIDE_WIN=10 micromamba create -q -y --no-pyc -r "$dir/mamba" -p "$dir/py" \
-    --platform win-64 -c conda-forge python=3.11
+    --platform win-64 -c conda-forge python=3.14
 rm -rf "$dir"/{mamba,py/lib}  # Wine would take lib for Lib
 
 wheels() {
     "$python" -m pip install -q --disable-pip-version-check --no-warn-conflicts --no-compile --upgrade \
-        --platform win_amd64 --python-version 3.11 --only-binary :all: -c constraints.txt --target "$@"
+        --platform win_amd64 --python-version 3.14 --only-binary :all: -c constraints.txt --target "$@"
 }
 # pip evaluates markers for Linux, so it would miss two packages of Windows, and add CUDA to torch.
 site=$dir/py/Lib/site-packages

@@ -121,7 +121,7 @@ class BatchNormStage(Stage):
         self.offsets = np.nan_to_num(offsets, nan=0, posinf=0, neginf=0)
 
     def _by_channel(self, statistics: NDArray[Any]) -> Vector:
-        return np.append(statistics, 0).astype(np.float32)[self._places]
+        return np.concatenate((statistics, [0]), dtype=np.float32)[self._places]
 
     def _trust(self, moved: Vector) -> Vector:
         """Return the share of a compressed flow that counts in each channel, (2, channels).

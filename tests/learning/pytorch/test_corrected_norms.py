@@ -9,6 +9,8 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.jit._script import script  # both are public up to torch 2.15
+from torch.jit._trace import trace
 from torch.utils.checkpoint import checkpoint
 
 from p2pfl.learning.pytorch.corrected_norms import CorrectedNorms
@@ -316,9 +318,9 @@ def test_running_statistics_are_the_pooled_ones_and_compute_what_was_trained(see
 def test_a_script_can_export_its_model_in_mid_run():
     norms = corrected((model := nn.Sequential(nn.BatchNorm1d(2, momentum=1.0)))[0])
     model(X)
-    assert_near(torch.jit.trace(model.eval(), X)(X), CORRECTED)
+    assert_near(trace(model.eval(), X)(X), CORRECTED)
     assert_near(torch.export.export(model, (X,)).module()(X), CORRECTED)
-    assert_near(torch.jit.script(model)(X), CORRECTED)
+    assert_near(script(model)(X), CORRECTED)
     norms.apply()
     assert_near(model.train()(X), CORRECTED)
 
@@ -367,7 +369,7 @@ def test_transforms_and_exports_in_training_mode_get_the_plain_layer():
     plain, states = nn.BatchNorm1d(2)(X)[:2], torch.func.stack_module_state([model])
     mapped = torch.vmap(lambda state: torch.func.functional_call(model, state, (X,)))(states)
     assert_near(mapped[0], plain)
-    assert_near(torch.jit.trace(model, X)(X), plain)
+    assert_near(trace(model, X)(X), plain)
     assert_near(torch.export.export(model, (X,)).module()(X), plain)
 
 
@@ -391,7 +393,7 @@ class ByKeyword(nn.Module):
 def test_torchscript_never_sees_the_hooks_whose_types_it_would_refuse():
     model = ByKeyword()
     corrected(model.norm)
-    assert torch.allclose(torch.jit.script(model)(X)[:2], PLAIN, atol=1e-3)
+    assert torch.allclose(script(model)(X)[:2], PLAIN, atol=1e-3)
     assert torch.allclose(model(X)[:2], CORRECTED, atol=1e-3)
 
 
@@ -404,7 +406,7 @@ class Scaled(nn.BatchNorm1d):
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")
 def test_a_subclass_with_further_arguments_can_be_scripted_in_mid_run():
     corrected(layer := Scaled(2))
-    assert_near(torch.jit.script(layer)(X, 2.0), 2 * PLAIN)
+    assert_near(script(layer)(X, 2.0), 2 * PLAIN)
     assert_near(layer(X, 2.0), 2 * CORRECTED)
 
 
