@@ -59,7 +59,7 @@ def measure(folder: Path, case: str, seed: int, switch: Switch) -> Figures:
         for name, value in switch.names.items():
             try:
                 resolve_name(name)
-            except (ImportError, AttributeError, ValueError):
+            except ImportError, AttributeError, ValueError:
                 raise ConfigError(f"the code has no name '{name}' to replace") from None
             patches.enter_context(patch(name, value))
         return CASES[case](seed, switch.keys) | {"cpu_s": time.process_time() - began}

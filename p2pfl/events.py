@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +100,6 @@ class Stopped:
     error: BaseException | None = None
 
 
-Event: TypeAlias = (
+Event = (
     PeerJoined | PeerLeft | Exchanged | Scored | ModelChanged | MayHaveForgotten | Missed | Stopped
 )

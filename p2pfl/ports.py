@@ -15,7 +15,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-Clock: TypeAlias = Callable[[], float]
+type Clock = Callable[[], float]
 """Monotonic seconds; only differences mean anything, and clocks of two nodes are never compared."""
 
 
@@ -139,7 +139,7 @@ class Teacher:
     classes: NDArray[np.bool_]
 
 
-State: TypeAlias = Mapping[str, NDArray[Any]]
+type State = Mapping[str, NDArray[Any]]
 """What a learner keeps besides the shared weights, by name. Of it, only `moments` are sent."""
 
 MODEL = "model:"
@@ -459,7 +459,7 @@ class Relay:
     packet: Packet
 
 
-HandlerResult: TypeAlias = Response | Relay
+type HandlerResult = Response | Relay
 
 
 class Service(Protocol):
@@ -616,7 +616,7 @@ class PeerAnnouncement:
 class Discovery(Protocol):
     """Finds peers; never decides whether they are alive."""
 
-    def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
+    def events(self) -> AsyncGenerator[PeerAnnouncement]:
         """Yield announcements indefinitely, and announce this node until closed."""
         ...
 
@@ -697,7 +697,7 @@ class DeviceMonitor(Protocol):
 # --- persistence ---------------------------------------------------------------------------------
 
 
-Scratch: TypeAlias = Callable[[int], Bytes]
+type Scratch = Callable[[int], Bytes]
 """Returns so many uninitialised bytes for a model that is written once; they may lie in a file."""
 
 

@@ -128,7 +128,9 @@ async def _round(field: Field, steps: list[int], quorum: float, beta: float) -> 
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(ask(place)) for place in asked]
         with suppress(TimeoutError):
-            await asyncio.wait_for(enough.wait(), max(map(field.visit_s, field.places, steps)))
+            await asyncio.wait_for(
+                enough.wait(), max(map(field.visit_s, field.places, steps, strict=False))
+            )
         for task in tasks:
             task.cancel()
     if updates:

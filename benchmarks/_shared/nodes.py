@@ -52,7 +52,7 @@ class Running:
             try:
                 if holds(self.status()):
                     return time.monotonic() - self.started
-            except (URLError, OSError):
+            except URLError, OSError:
                 pass
             _pause(0.01)
         raise TimeoutError(f"the node did not reach the expected status within {timeout_s:g} s")

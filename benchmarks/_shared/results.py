@@ -37,7 +37,7 @@ class Results:
             try:
                 entry = json.loads(line)
                 self._runs[_key(entry["run"])] = entry["figures"]
-            except (ValueError, KeyError, TypeError):
+            except ValueError, KeyError, TypeError:
                 sys.exit(f"line {number} of {path} is no result; delete it, or name another file")
 
     def find(self, run: Mapping[str, Any]) -> Figures | None:

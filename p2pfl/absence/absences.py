@@ -180,7 +180,8 @@ class Absences:
         """Return the rows that these members have stated, (n, classes); 0 where none are stated."""
         stated, none = (self._record.known[one].stated[1:] for one in members), bytes(2 * classes)
         levels = b"".join(one if len(one) == len(none) else none for one in stated)
-        rows = np.floor(0.75 * 2.0 ** np.frombuffer(levels, np.uint8).astype(float))
+        powers = np.frombuffer(levels, np.uint8).astype(float)
+        rows: NDArray[np.float64] = np.floor(0.75 * 2.0**powers)
         return rows.reshape(-1, 2, classes)[:, 0]
 
     # --- what the operator sees -------------------------------------------------------------------

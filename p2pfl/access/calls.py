@@ -83,7 +83,7 @@ class Routes:
                     response = web.Response(body=await self._exchange(request, node, key))
             except RefusedError as refusal:
                 response = web.Response(status=HTTPStatus.GONE, text=refusal.why)
-            except (WireError, TimeoutError, EOFError, ConnectionError):
+            except WireError, TimeoutError, EOFError, ConnectionError:
                 response = web.Response(status=HTTPStatus.BAD_REQUEST)
             self._traffic.bytes_out += response.content_length or 0
             return response

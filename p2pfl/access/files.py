@@ -148,11 +148,11 @@ def _read(path: Path) -> Ring | None:
     try:
         ring = Ring.parse(read_bounded(path, RING_BYTES_MAX))
         check_private(path)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except PermissionError:
         raise StateError(no_permission(path)) from None
-    except (OSError, WireError):
+    except OSError, WireError:
         raise StateError(
             f"{path} is damaged, or of a later p2pfl; put back a copy, or delete it and pair this "
             "device again with `p2pfl pair`"

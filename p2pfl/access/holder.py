@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from p2pfl.access.ring import MEMBERS_MAX, LockOut, Member, Ring
 from p2pfl.errors import PeerError, WireError
 from p2pfl.lan.credentials.keys import SwarmKey
 
-Why: TypeAlias = Literal["locked out", "unlisted", "used", "expired", "cancelled"]
+Why = Literal["locked out", "unlisted", "used", "expired", "cancelled"]
 
 
 class RefusedError(PeerError):

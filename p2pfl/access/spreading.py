@@ -16,7 +16,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -34,9 +34,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Call: TypeAlias = Callable[
-    [str, SwarmKey, Ring, Callable[[str], bool]], Awaitable[tuple[str, Ring]]
-]
+type Call = Callable[[str, SwarmKey, Ring, Callable[[str], bool]], Awaitable[tuple[str, Ring]]]
 """Takes an address, the key to show, our ring, and who is barred; see `calls.exchange_rings`."""
 
 _TICK_S = 0.5

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, 
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -76,7 +76,7 @@ _RENEWAL_S = 60.0
 """Interval between checks for a renewed certificate."""
 
 
-TransportWrapper: TypeAlias = Callable[[HttpTransport], Transport]
+type TransportWrapper = Callable[[HttpTransport], Transport]
 
 
 @dataclass(frozen=True, slots=True)

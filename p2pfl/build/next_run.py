@@ -79,7 +79,7 @@ def _load_mark(state_dir: Path, run: int) -> DataMark | None:
             return DataMark(int(values["records"]), str(values["digest"]))
     except FileNotFoundError:
         pass
-    except (OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
+    except OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError:
         log.warning("%s is damaged; if the data are new, give --next-run", state_dir / FILE)
     return None
 

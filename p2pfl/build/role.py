@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from p2pfl import product_loader
 from p2pfl.config import DeviceConfig
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
     from p2pfl.node.model_change import Follower, NodeView
     from p2pfl.storage.budget_file import BudgetFile
 
-Job: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
-MakeLearner: TypeAlias = Callable[["Mechanism | None"], Learner]
+type Job = Callable[[], Coroutine[Any, Any, None]]
+type MakeLearner = Callable[["Mechanism | None"], Learner]
 
 
 class Role:

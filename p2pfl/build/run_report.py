@@ -19,6 +19,6 @@ def report_page(state_dir: Path, model_id: str) -> str | None:
     """
     try:
         report = make_report(read_model(state_dir, saves_first=False), state_dir, time.time())
-    except (P2pflError, OSError):
+    except P2pflError, OSError:
         return None
     return render(report) if report.model_id == model_id else None

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from p2pfl.products.tables.sums.sheet import Sheet
     from p2pfl.support.records import Record
 
-R = TypeVar("R", bound="Record")
 
 _SEPARATORS = {".csv": ",", ".tsv": "\t"}
 
@@ -118,7 +117,7 @@ def earlier(state_dir: Path, number: int, program: str) -> Mapping[str, Any]:
     return asking.result_of(state_dir, number).values
 
 
-def parsed(kind: type[R], values: Mapping[str, Any]) -> R:
+def parsed[R: "Record"](kind: type[R], values: Mapping[str, Any]) -> R:
     """A result as its record.
 
     Raises:

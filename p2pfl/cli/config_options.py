@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, TypeAlias, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 import click
 
 from p2pfl.config import OPTION_ALIASES, field_of
 
-Option: TypeAlias = tuple[str, str, str]
+type Option = tuple[str, str, str]
 """(option, metavar, help text appended to the field's description)."""
-Command: TypeAlias = Callable[..., None]
+type Command = Callable[..., None]
 
 FORMAT_OPTIONS = (
     ("--missing", "[COLUMN=]TEXT", ""),

@@ -21,7 +21,7 @@ def announce_costs(state_dir: Path, decision: str, *, as_json: bool = False) -> 
 
     try:
         answer = ask_question(state_dir / COST_REQUEST, decision)
-    except (ConfigError, StateError, OSError):
+    except ConfigError, StateError, OSError:
         return []  # the decision meets the same fault, and reports it
     costs = [one_line(cost) for cost in answer["costs"]] if answer else []
     for cost in () if as_json else costs:

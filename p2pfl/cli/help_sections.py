@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeAlias
 
 import click
 
-Sections: TypeAlias = Mapping[str, str]
+type Sections = Mapping[str, str]
 """Title -> the names in that section, separated by spaces."""
 
 MAIN_COMMANDS: Sections = {

@@ -108,7 +108,8 @@ def _entry(model: Listed, listing: Listing) -> dict[str, Any]:
     from p2pfl.storage.provenance_text import time_text
 
     age, sealed = model.provenance.age, model.provenance.sealed
-    provenance = asdict(model.provenance) | {"age": steps_of(age), "generation": generation_of(age)}
+    provenance = asdict(model.provenance)
+    provenance |= {"age": steps_of(age), "generation": generation_of(age)}
     provenance["at"] = model.provenance.date
     del provenance["clock_at"], provenance["score_history"], provenance["origin"]
     provenance["data_mark"] = provenance.pop("node_state")["data_mark"]

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import click
 
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from p2pfl.build import Prepared, RunningNode
     from p2pfl.products.sums.service import Sums
 
-Attend: TypeAlias = Callable[["RunningNode", "Prepared"], Awaitable[str]]
+type Attend = Callable[["RunningNode", "Prepared"], Awaitable[str]]
 
 _POLL_S = 1.0
 _POLL_PER_MEMBER_S = 0.01

@@ -194,7 +194,7 @@ def table_lines(rows: Sequence[Mapping[str, str]]) -> Iterator[str]:
     cells = [list(rows[0]), *([one_line(cell) for cell in row.values()] for row in rows)]
     widths = [max(map(cell_len, column)) for column in zip(*cells, strict=True)]
     for line in cells:
-        yield "  ".join(map(set_cell_size, line, widths)).rstrip()
+        yield "  ".join(map(set_cell_size, line, widths, strict=False)).rstrip()
 
 
 def open_in_browser(url: str) -> None:

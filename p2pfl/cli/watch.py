@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import aiohttp
 import click
@@ -45,7 +45,7 @@ _MAX_ERROR_BYTES = 300
 _LOOKING = "looking for nodes on this network"
 
 
-Search: TypeAlias = Callable[[], Awaitable[list[str]]]
+type Search = Callable[[], Awaitable[list[str]]]
 
 
 @click.command(
@@ -133,7 +133,7 @@ async def _discover_swarm(
 
 async def _follow_discovered(
     swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
-) -> AsyncGenerator[Snapshot, None]:
+) -> AsyncGenerator[Snapshot]:
     """Wait until mDNS sees a swarm, which decides on the key, and `follow` it."""
     addresses: list[str] = []
     while not addresses:
@@ -160,7 +160,7 @@ async def follow(
     credentials: Credentials | None = None,
     search: Search | None = None,
     silent_s: float = SILENT_S,
-) -> AsyncGenerator[Snapshot, None]:
+) -> AsyncGenerator[Snapshot]:
     """Yield snapshots forever from the first node that replies, failing over to other members.
 
     Args:
@@ -209,7 +209,7 @@ async def _views(
     swarm: str | None,
     credentials: Credentials | None,
     silent_s: float,
-) -> AsyncGenerator[View, None]:
+) -> AsyncGenerator[View]:
     """Yield the views that one node streams, with their curves accumulated.
 
     Raises:
@@ -253,9 +253,9 @@ async def _views(
         raise NetworkError(str(connection_error(error))) from None
     except TimeoutError:
         raise NetworkError(f"it was silent for {silent_s:g} s") from None
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         raise NetworkError("the connection was lost") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise NetworkError("it sends a view in an unknown format") from None
     raise NetworkError("it ended the stream" if view else "it is not a p2pfl node")
 
@@ -263,9 +263,7 @@ async def _views(
 # --- three ways to show it ----------------------------------------------------------------------
 
 
-async def _first_view(
-    snapshots: AsyncGenerator[Snapshot, None], candidates: int
-) -> tuple[View, str]:
+async def _first_view(snapshots: AsyncGenerator[Snapshot], candidates: int) -> tuple[View, str]:
     """Return the first view received, and a description of its source.
 
     Args:
@@ -285,7 +283,7 @@ async def _first_view(
     raise NetworkError("; ".join(errors[:3]))
 
 
-async def _print_lines(snapshots: AsyncGenerator[Snapshot, None], every_s: float) -> None:
+async def _print_lines(snapshots: AsyncGenerator[Snapshot], every_s: float) -> None:
     """Print a line per event and a summary every `every_s`, until the output is closed."""
     message, due = "", 0.0
     told: set[str] = set()  # a search for nodes says the same few things again and again
@@ -309,7 +307,7 @@ async def _print_lines(snapshots: AsyncGenerator[Snapshot, None], every_s: float
             due = time.monotonic() + every_s
 
 
-async def _run_screen(snapshots: AsyncGenerator[Snapshot, None]) -> None:
+async def _run_screen(snapshots: AsyncGenerator[Snapshot]) -> None:
     """Run the full-screen app until the user quits or a stop signal arrives."""
     from textual.logging import TextualHandler
 

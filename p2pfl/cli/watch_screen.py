@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from typing import ClassVar, TypeAlias
+from typing import ClassVar
 
 import plotext
 from rich.text import Text
@@ -73,7 +73,7 @@ Sparkline { height: 3; }
 }
 """
 
-Curve: TypeAlias = tuple[Iterable[tuple[float, float | None]], str, str | None]
+type Curve = tuple[Iterable[tuple[float, float | None]], str, str | None]
 """Time and value of each point, colour, and name in the legend."""
 
 
@@ -189,7 +189,7 @@ class WatchApp(App[None]):
         Binding("d", "toggle_dark", "dark or light", show=False),
     ]
 
-    def __init__(self, snapshots: AsyncGenerator[Snapshot, None]) -> None:
+    def __init__(self, snapshots: AsyncGenerator[Snapshot]) -> None:
         super().__init__()
         self._snapshots = snapshots
         self._newest: asyncio.Queue[Snapshot] = asyncio.Queue(1)

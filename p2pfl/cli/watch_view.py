@@ -174,7 +174,10 @@ class View:
         known += [node for node, row in self._values.items() if row[by] is None]
         known.sort(key=lambda node: self.states[node] == HEARD_OF)
         formats = [field.format for field in self.fields]
-        texts = ((node, list(map(format_value, self._values[node], formats))) for node in known)
+        texts = (
+            (node, list(map(format_value, self._values[node], formats, strict=False)))
+            for node in known
+        )
         found = (one for one in texts if wanted.lower() in " ".join(one[1]).lower())
         return dict(islice(found, limit))
 
@@ -192,7 +195,10 @@ class View:
             *self.progress,
             self._about,
             "",
-            *("  ".join(map(set_cell_size, row, widths[: self.columns])).rstrip() for row in shown),
+            *(
+                "  ".join(map(set_cell_size, row, widths[: self.columns], strict=False)).rstrip()
+                for row in shown
+            ),
             "",
             f"swarm     {self.figures}",
             f"traffic   {self.traffic} at {self.label()}",

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Mapping
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from pydantic import BaseModel, ValidationError
 from pydantic_core import PydanticCustomError
 
 from p2pfl.config.old_keys import current_key, rename_keys
 from p2pfl.errors import ConfigError
-
-Configured = TypeVar("Configured", bound=BaseModel)
 
 _SHOWN = 200
 """Characters of a wrong value: it may be a whole file."""
@@ -61,7 +59,7 @@ def put(values: dict[str, Any], key: str, value: Any) -> None:
     values[last] = value
 
 
-def from_mapping(
+def from_mapping[Configured: BaseModel](
     values: Mapping[str, Any], kind: type[Configured], *, where: str = "configuration"
 ) -> Configured:
     """Validate plain values (of TOML, of the command line) into a configuration of `kind`.

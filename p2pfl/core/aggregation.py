@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,8 +31,8 @@ from p2pfl.core.parameters import Vector, chunks
 from p2pfl.errors import ConfigError
 from p2pfl.support.registry import Registry, ResultError, guarded
 
-Floats: TypeAlias = NDArray[np.float64]
-Aggregate: TypeAlias = Callable[[Floats, int, float], Floats]
+Floats = NDArray[np.float64]
+type Aggregate = Callable[[Floats, int, float], Floats]
 """(values (n, k) or points (n, n), f, clip radius or 0) -> values (k,) or weights (n,)."""
 
 CENTRINGS = 3

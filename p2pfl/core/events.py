@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import field
 from enum import StrEnum
-from typing import Literal, NewType, TypeAlias
+from typing import Literal, NewType
 
 from p2pfl.core.wire.messages import Reason
 from p2pfl.support.frozen import frozen
@@ -80,7 +80,7 @@ def rejected(reason: Reason) -> Refusal:
     return Refusal(f"{REJECTED}{reason}")
 
 
-FaultKind: TypeAlias = Literal[
+FaultKind = Literal[
     "training",
     "evaluation",
     "data",
@@ -215,6 +215,4 @@ class Evaluated:
     metrics: Mapping[str, float] = field(default_factory=dict)
 
 
-Event: TypeAlias = (
-    Started | Stopped | Cycle | Exchanged | MemberChanged | Fault | Notice | Evaluated
-)
+Event = Started | Stopped | Cycle | Exchanged | MemberChanged | Fault | Notice | Evaluated

@@ -12,13 +12,9 @@ Time is the argument `now`, by this node's clock. Every table keyed by untrusted
 from __future__ import annotations
 
 import math
-from typing import TypeVar
 
 from p2pfl.config import NodeConfig, TrainConfig
 from p2pfl.core.durations import SMOOTHING, CostPause, StallFilter
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 
 def smoothed(mean: float, value: float) -> float:
@@ -26,7 +22,7 @@ def smoothed(mean: float, value: float) -> float:
     return value if mean == 0 else mean + SMOOTHING * (value - mean)
 
 
-def put_bounded(
+def put_bounded[K, T](
     table: dict[K, T], key: K, value: T, limit: int, kept: frozenset[K] = frozenset()
 ) -> None:
     """Store `value` as the newest entry; evict the oldest beyond `limit` and the `kept` keys."""

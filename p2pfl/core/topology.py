@@ -30,14 +30,14 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial, wraps
 from types import MappingProxyType
-from typing import Any, SupportsIndex, TypeAlias, TypeVar
+from typing import Any, SupportsIndex, TypeVar
 
 from p2pfl.errors import ConfigError
 from p2pfl.support.registry import Registry, ResultError, guarded
 from p2pfl.support.text import nfc
 
-Members: TypeAlias = tuple[str, ...]
-Links: TypeAlias = Callable[[int, Members, int], Iterable[int]]
+Members = tuple[str, ...]
+type Links = Callable[[int, Members, int], Iterable[int]]
 """(own index, sorted members, parameter) -> neighbour indices; the own index is ignored."""
 
 F = TypeVar("F", bound=Callable[..., Iterable[int]])

@@ -33,7 +33,7 @@ from functools import cache
 from http import HTTPStatus
 from importlib.resources import files
 from importlib.resources.abc import Traversable
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from aiohttp import hdrs, web
 
@@ -43,7 +43,7 @@ from p2pfl.lan.transport.listener import Listener, abort, holder_to_evict, plain
 from p2pfl.ports import Service
 from p2pfl.support.pinned import page_files
 
-Handler: TypeAlias = Callable[[web.Request], Awaitable[web.StreamResponse]]
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 HEADERS: Mapping[str, str] = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; "

@@ -332,7 +332,8 @@ class DashboardState:
         self._update(status)
         for peer in [peer for peer, at in self._exchanged_at.items() if now - at > LINK_S]:
             del self._exchanged_at[peer]
-        data = view(status, now=now, started=self._started, exchanged_at=self._exchanged_at) | {
+        data = view(status, now=now, started=self._started, exchanged_at=self._exchanged_at)
+        data |= {
             "rates": self._rates(),
             "has_tables": self.data is not None and self.data.has_sites,
             "roster": self.roster(),

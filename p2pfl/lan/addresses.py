@@ -99,7 +99,7 @@ class StaticPeers:
         self._addresses = tuple(dict.fromkeys(join(*parse(address)) for address in addresses))
         self._then = then
 
-    async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
+    async def events(self) -> AsyncGenerator[PeerAnnouncement]:
         """Yield peer announcements; never ends."""
         for address in self._addresses:
             yield PeerAnnouncement((address,))

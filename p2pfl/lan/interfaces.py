@@ -25,15 +25,14 @@ from ipaddress import (
     ip_network,
 )
 from pathlib import Path
-from typing import TypeAlias
 
 import ifaddr
 
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.addresses import parse
 
-Address: TypeAlias = IPv4Interface | IPv6Interface
-Network: TypeAlias = IPv4Network | IPv6Network
+type Address = IPv4Interface | IPv6Interface
+type Network = IPv4Network | IPv6Network
 
 _ALWAYS_LOCAL = tuple(map(ip_network, ("127.0.0.0/8", "::1/128", "169.254.0.0/16", "fe80::/10")))
 _LOOPBACK_NAME = re.compile(r"lo0?|(software )?loopback (pseudo-)?interface 1", re.IGNORECASE)
@@ -289,7 +288,7 @@ def source_address(address: str) -> str:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect(target)
             return _normalise(probe.getsockname()[0])
-    except (OSError, ConfigError):
+    except OSError, ConfigError:
         return ""
 
 
@@ -337,7 +336,7 @@ def best_first(addresses: Iterable[str], used: Sequence[Interface]) -> list[str]
     networks = [address.network for interface in used for address in interface.addresses]
     parsed = [ip_address(text) for text in dict.fromkeys(addresses)]
     kept = [a for a in parsed if not (a.is_multicast or a.is_unspecified)]
-    kept = [a for a in kept if not (a.is_link_local and a.version == 6 and not a.scope_id)]
+    kept = [a for a in kept if isinstance(a, IPv4Address) or a.scope_id or not a.is_link_local]
     is_alone = any(network.is_loopback for network in networks)
     kept = [a for a in kept if not a.is_loopback] or (kept if is_alone else [])
 
@@ -384,7 +383,7 @@ def _kernel_verdicts(name: str) -> set[Verdict]:
     def read(item: str) -> str:
         try:
             return (_SYSFS / name / item).read_text().strip()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return ""
 
     flags, tunnel = int(read("flags") or "1", 16), int(read("tun_flags") or "0", 16)

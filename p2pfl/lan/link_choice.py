@@ -223,7 +223,7 @@ class LinkChoice:
         try:
             async with asyncio.timeout(_TIMEOUT_S):
                 reply = await node.transport.request(address, probe, reject_payload, None)
-        except (PeerError, TimeoutError):
+        except PeerError, TimeoutError:
             return math.inf
         seconds = self.timer() - began
         if not isinstance(reply.body, Ack) or reply.sender != probe.recipient:

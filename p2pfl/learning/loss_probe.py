@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,8 +25,8 @@ from p2pfl.errors import TaskError
 
 log = logging.getLogger(__name__)
 
-Mask: TypeAlias = NDArray[np.bool_]
-Gradient: TypeAlias = Callable[[NDArray[Any]], NDArray[Any]]
+type Mask = NDArray[np.bool_]
+type Gradient = Callable[[NDArray[Any]], NDArray[Any]]
 """Outputs for one batch -> the gradient of its loss by them; it may raise a `TaskError`."""
 
 _KAPPA_MIN = 0.5

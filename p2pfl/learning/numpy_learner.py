@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -57,9 +57,9 @@ if TYPE_CHECKING:
     from p2pfl.learning.private.private import Mechanism, Sum
     from p2pfl.learning.task_type import Task
 
-Floats: TypeAlias = NDArray[np.float32]
-Classes: TypeAlias = NDArray[np.int64]
-Views: TypeAlias = Mapping[str, Floats]
+Floats = NDArray[np.float32]
+type Classes = NDArray[np.int64]
+type Views = Mapping[str, Floats]
 """The model's arrays by name: views into a flat vector."""
 
 EVALUATION_ROWS = 4096
@@ -168,7 +168,7 @@ class MLP:
             if at > 1:
                 error = (error @ weights[self._name("weight", at)].T) * (values[at - 1] > 0)
         squares = sum((1 + (below**2).sum(1)) * (above**2).sum(1) for below, above in layers)
-        factors, parts = clip_factors(np.sqrt(squares), clip), []
+        factors, parts = clip_factors(np.sqrt(np.asarray(squares)), clip), []
         for below, above in layers:
             below[factors == 0] = above[factors == 0] = 0
             above *= factors[:, None]

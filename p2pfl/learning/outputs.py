@@ -12,7 +12,7 @@ import math
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import shake_128
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,9 +25,8 @@ from p2pfl.ports import State
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Shape: TypeAlias = tuple[int, ...]
-Floats: TypeAlias = NDArray[np.float32]
+type Shape = tuple[int, ...]
+Floats = NDArray[np.float32]
 
 SETTINGS = "settings"
 """Entry of a `State`: the encoded settings under which the weights were trained."""
@@ -47,7 +46,8 @@ _PROJECTIONS = np.where(_SIGNS & 1, 1.0, -1.0).reshape(3, SAMPLED_VALUES)
 
 def projections(values: NDArray[np.float64]) -> NDArray[np.float64]:
     """(3,) fixed random projections of at most `SAMPLED_VALUES`, divided by their norm."""
-    return _PROJECTIONS[:, : len(values)] @ values / (np.linalg.norm(values) or 1.0)
+    projected: NDArray[np.float64] = _PROJECTIONS[:, : len(values)] @ values
+    return projected / float(np.linalg.norm(values) or 1.0)
 
 
 def generated(name: str, shape: Shape, jitter: float = 0.0) -> Floats:
@@ -87,7 +87,7 @@ def outputs_setting(inputs: str, outputs: Any, layers: str = "") -> Setting:
     return Setting(Kind.OUTPUTS, name, layers, tuple(sketch.tolist()))
 
 
-def attempt(run: Callable[..., T], *arguments: Any) -> T | None:
+def attempt[T](run: Callable[..., T], *arguments: Any) -> T | None:
     """Run the user's model; None if it cannot compute on what was generated."""
     try:
         with user_errors("the model"), warnings.catch_warnings(), np.errstate(all="ignore"):

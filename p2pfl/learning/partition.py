@@ -33,16 +33,16 @@ import math
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError, TaskError
 
-Indices: TypeAlias = NDArray[np.intp]
-Labels: TypeAlias = NDArray[Any]
-Shares: TypeAlias = NDArray[np.float64]
+type Indices = NDArray[np.intp]
+type Labels = NDArray[Any]
+type Shares = NDArray[np.float64]
 """(count, groups): each node's weight for each group of samples; only relations count."""
 
 OWNERS = "owners"
@@ -277,7 +277,8 @@ def shifted(x: NDArray[Any], shard: Shard) -> NDArray[np.float32]:
     rng = np.random.default_rng((shard.seed, shard.index, _SHIFT_STREAM))
     offset = rng.normal(0, sigma, shape).astype(np.float32)
     scale = rng.lognormal(0, sigma / 2, shape).astype(np.float32)
-    return x * scale + offset
+    shifted: NDArray[np.float32] = x * scale + offset
+    return shifted
 
 
 def _by_owner(owners: Labels | None, samples: int, count: int) -> list[Indices]:

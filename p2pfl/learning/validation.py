@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -16,10 +16,10 @@ from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.ports import Update
 
-Arrays: TypeAlias = tuple[NDArray[Any], NDArray[Any]]
+type Arrays = tuple[NDArray[Any], NDArray[Any]]
 """(x, y): samples along the first dimension of both."""
 
-Metrics: TypeAlias = Callable[[NDArray[Any], NDArray[Any]], Mapping[str, float]]
+type Metrics = Callable[[NDArray[Any], NDArray[Any]], Mapping[str, float]]
 """(outputs (n, ...), targets (n, ...)) -> figures by name; `accuracy` replaces the usual one."""
 
 IGNORED = -100
@@ -92,7 +92,7 @@ def checked_metrics(
     figures = metrics(outputs, targets)
     try:
         return {str(name): float(value) for name, value in figures.items()}
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise TaskError(f"metrics() must return a dict of numbers, got {figures!r}") from None
 
 

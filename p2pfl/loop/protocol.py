@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, Literal, Protocol, TypeAlias
+from typing import Any, Literal, Protocol
 
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.ports import Evaluation
@@ -12,7 +12,7 @@ from p2pfl.ports import Evaluation
 IDLE_STEPS_MAX = 128
 """Gradients hardly accumulate for longer, so a loop without an update by then is not training."""
 
-CloseCause: TypeAlias = Literal["call", "exception", "exit", "replaced", "error"]
+type CloseCause = Literal["call", "exception", "exit", "replaced", "error"]
 """Why a loop is closed; from this it decides whether it still waits for the others.
 
     call       the program has asked for it
@@ -22,7 +22,7 @@ CloseCause: TypeAlias = Literal["call", "exception", "exit", "replaced", "error"
     error      it has failed, or is interrupted
 """
 
-Checked: TypeAlias = Callable[..., AbstractContextManager[object]]
+type Checked = Callable[..., AbstractContextManager[object]]
 """Gives a block in which a loop may write the program's model; see `Session.checked`."""
 
 

@@ -121,7 +121,7 @@ class Energy:
                     last_uj -= int((zone / "max_energy_range_uj").read_text())
                 self._total_uj += now_uj - last_uj if last_uj != -1 else 0
                 self._last_uj[zone] = now_uj
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._last_uj = {}
         return self._total_uj / 1e6 if self._last_uj else None
 

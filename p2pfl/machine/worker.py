@@ -23,7 +23,7 @@ _gates: WeakValueDictionary[asyncio.AbstractEventLoop, StartGate] = WeakValueDic
 
 
 @asynccontextmanager
-async def background(**jobs: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
+async def background[T](**jobs: Coroutine[Any, Any, T]) -> AsyncIterator[list[asyncio.Task[T]]]:
     """Run named tasks in a `TaskGroup` for the duration of the block, and cancel them on exit."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(job, name=name) for name, job in jobs.items()]

@@ -10,7 +10,7 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from p2pfl.node.training.progress import Progress
     from p2pfl.node.training.trainer import Trainer
 
-Routine: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+type Routine = Callable[[], Coroutine[Any, Any, None]]
 
 
 class Script(NamedTuple):

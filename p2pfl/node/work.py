@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, Protocol, Self, TypeVar
 
 import numpy as np
 
@@ -29,7 +29,7 @@ STALLED_S: ContextVar[Callable[[], float]] = ContextVar("stalled_s", default=lam
 """Reads `Lateness.stalled_s` of the node whose task is running.
 As a context variable, it passes through any wrapper of a transport."""
 
-Post: TypeAlias = Callable[[Callable[[], None]], None]
+type Post = Callable[[Callable[[], None]], None]
 """Has the node's thread call a function, without waiting for it."""
 
 

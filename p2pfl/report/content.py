@@ -213,7 +213,7 @@ def _sealed_at(seal: Seal, now: float) -> str:
     at = likeliest((float(one) if one.isdecimal() else seal.candidate.at for one in stated), now)
     try:
         return "" if at is None else time_text(at)
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return ""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from p2pfl.report.figures import Cell
 from p2pfl.support.records import CELL_ROWS
 
-Verdict: TypeAlias = Literal["better", "worse", "no better", "unclear", "too few rows", "withheld"]
+Verdict = Literal["better", "worse", "no better", "unclear", "too few rows", "withheld"]
 
 Z = 1.96
 _NEGLIGIBLE = 0.005

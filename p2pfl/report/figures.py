@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Annotated, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -29,10 +29,10 @@ UNSURE_SHARE_MAX = 0.05
 """Fewer unsure rows hardly move a score, and get no warning."""
 _CELLS_MAX = 64
 
-Rows: TypeAlias = Annotated[Count, Field(ge=1)]
-Share: TypeAlias = Annotated[float, Field(ge=0, le=1)]
-Size: TypeAlias = Annotated[Number, Field(ge=0)]
-Index: TypeAlias = Annotated[int, Field(ge=OTHER, le=2**20)]
+Rows = Annotated[Count, Field(ge=1)]
+Share = Annotated[float, Field(ge=0, le=1)]
+Size = Annotated[Number, Field(ge=0)]
+Index = Annotated[int, Field(ge=OTHER, le=2**20)]
 
 
 class Cell(NamedTuple):

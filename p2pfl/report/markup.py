@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeAlias
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
 from p2pfl.report.estimates import Estimate
 from p2pfl.report.notation import span
 from p2pfl.support.text import printable
 
-Content: TypeAlias = Element | str | None
+type Content = Element | str | None
 """None and the empty text are left out."""
 
 

@@ -239,7 +239,7 @@ def _joined(seconds: str) -> str:
     """The time that a site states in Unix seconds; empty if it states none."""
     try:
         return day(time_text(float(seconds)))
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return ""
 
 

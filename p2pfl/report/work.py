@@ -42,5 +42,5 @@ def _row(site: Site) -> list[Content]:
             staleness, weight = map(float, site.facts[COUNTED].split())
             counted = [f"{staleness:,.0f} steps", f"{weight:.2g}"]
         return [site.name, f"{int(steps):,}", f"{int(plan):,}", when, sent, limit, *counted]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return []

@@ -135,7 +135,7 @@ def last_scores(trace: Trace, index: int) -> Scores:
     curves = {"accuracy": trace.accuracy, "loss": trace.loss}
     curves |= {METRIC + name: curve for name, curve in trace.metrics.items()}
     own = {name: curve[:, index] for name, curve in curves.items() if curve.size}
-    scored = np.flatnonzero(~np.isnan(list(own.values())).all(axis=0))
+    scored = np.flatnonzero(~np.isnan(np.array([*own.values()])).all(axis=0))
     found = {name: float(curve[at]) for at in scored[-1:] for name, curve in own.items()}
     if trace.ended_s:
         found["seconds"] = trace.ended_s.get(trace.names[index], math.nan)

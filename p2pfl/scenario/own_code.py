@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from contextvars import ContextVar
 from os.path import isfile
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.config.configuring import from_mapping
 from p2pfl.core import aggregation, topology
@@ -25,8 +25,6 @@ from p2pfl.node.exchange import partners
 from p2pfl.scenario.spec import FAULTS, Scenario
 from p2pfl.scenario.spec.scenario import file_of_program
 from p2pfl.sim.attacks import ATTACKS
-
-T = TypeVar("T")
 
 _IS_RUNNING = ContextVar("is_running_code", default=False)
 
@@ -88,7 +86,7 @@ def is_running_code() -> bool:
     return _IS_RUNNING.get()
 
 
-def with_names_of(task: str, check: Callable[[], T], allow_code: bool = True) -> T:
+def with_names_of[T](task: str, check: Callable[[], T], allow_code: bool = True) -> T:
     """Call `check`; if it fails, run the task file, which may take long, and call it again."""
     try:
         return check()

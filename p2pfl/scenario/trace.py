@@ -10,7 +10,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,8 +23,8 @@ from p2pfl.sim.host import Presence
 
 __all__ = ["STALENESS_EDGES", "Floats", "Mark", "NodeProgress", "Presence", "Progress", "Trace"]
 
-Floats: TypeAlias = NDArray[np.float64]
-Scores: TypeAlias = Mapping[str, float]
+Floats = NDArray[np.float64]
+type Scores = Mapping[str, float]
 """One node's "accuracy", "loss", "metrics.NAME", and "seconds" to its end, as far as known."""
 
 STALENESS_EDGES = (0.0, 0.25, 0.5, 0.75, 1.0, 1.5, 2.0, 3.0, 5.0, 10.0, 30.0, 100.0)

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from statistics import NormalDist
-from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -156,9 +156,9 @@ class AttackContext:
     rng: np.random.Generator
 
 
-Forge: TypeAlias = Callable[[AttackContext, float], Vector | None]
+type Forge = Callable[[AttackContext, float], Vector | None]
 """(context, strength) -> (d,) forged model, or None to send the real one."""
-Corrupt: TypeAlias = Callable[[Encoded, np.random.Generator], Encoded]
+type Corrupt = Callable[[Encoded, np.random.Generator], Encoded]
 """(payload, rng) -> the payload to send; the argument may be modified."""
 
 
@@ -345,7 +345,7 @@ class Attacker(Protocol):
         ...
 
 
-Traffic: TypeAlias = Callable[[Attacker, Node], None]
+type Traffic = Callable[[Attacker, Node], None]
 """Sends one extra packet, without waiting for a reply."""
 
 _TURN_S = 5.0

@@ -157,7 +157,7 @@ def without_cues(learner: Learner) -> None:
         learner.cues = None
 
 
-async def at_once(function: Callable[..., T], /, *args: Any) -> T:
+async def at_once[T](function: Callable[..., T], /, *args: Any) -> T:
     """The `Executor` of work that takes no virtual time."""
     await asyncio.sleep(0)
     return function(*args)

@@ -18,11 +18,9 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import CoroutineType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from p2pfl.errors import P2pflError
-
-T = TypeVar("T")
 
 NS = 1_000_000_000
 """Nanoseconds per second."""
@@ -229,7 +227,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
                     continue
             try:
                 handle.context.run(handle.callback, *handle.args)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:  # any exception fails the simulation
                 self.failure = error
@@ -333,7 +331,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         pass
 
 
-def run(main: Coroutine[Any, Any, T]) -> T:
+def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion on a new virtual loop."""
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         return runner.run(main)

@@ -19,7 +19,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property, partial
 from operator import attrgetter
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -40,8 +40,6 @@ from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
 
-T = TypeVar("T")
-
 FORWARD_S = 0.5
 """A relay's timeout for an indirect probe, as in the real transport."""
 CONNECT_S = 2.0
@@ -52,7 +50,7 @@ LATE_LATENCIES = 10
 _CHECKED_EVERY = 100
 
 
-Done: TypeAlias = Callable[[Packet | PeerError], None]
+type Done = Callable[[Packet | PeerError], None]
 """Callback that receives the reply or the error."""
 
 
@@ -210,9 +208,7 @@ class Network:
 
     # --- discovery ------------------------------------------------------------------------------
 
-    async def announce(
-        self, announcement: PeerAnnouncement
-    ) -> AsyncGenerator[PeerAnnouncement, None]:
+    async def announce(self, announcement: PeerAnnouncement) -> AsyncGenerator[PeerAnnouncement]:
         """Announce a node and yield the others: all, or a sample of `Conditions.sees`."""
         me, inbox = announcement.addresses[0], asyncio.Queue[PeerAnnouncement]()
         others = [known for at, known in self._announced.items() if self._can_connect(me, at)]
@@ -479,7 +475,7 @@ class MemoryDiscovery:
     network: Network
     announcement: PeerAnnouncement
 
-    def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
+    def events(self) -> AsyncGenerator[PeerAnnouncement]:
         """Announce this node and yield the others."""
         return self.network.announce(self.announcement)
 
@@ -490,7 +486,7 @@ def nbytes_of(packet: Packet) -> int:
     return len(wire.header(packet)) + (payload.nbytes if payload is not None else 0)
 
 
-def replaced(value: T, name: str, other: Any) -> T:
+def replaced[T](value: T, name: str, other: Any) -> T:
     """As `dataclasses.replace` with one field, but several times as fast."""
     kind: Any = type(value)
     fields, place = _fields(kind, name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pfl.config import NodeConfig
 from p2pfl.node import Node
@@ -13,7 +13,7 @@ from p2pfl.node.model_change import Follower
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Executor, Learner
 
-Service: TypeAlias = Callable[[Node], Coroutine[Any, Any, None]]
+Service = Callable[[Node], Coroutine[Any, Any, None]]
 
 
 @dataclass(frozen=True, slots=True)

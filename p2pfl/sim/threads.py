@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, TypeVar
+from typing import Any, TypeVar
 
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.loop import Escape
@@ -134,12 +134,12 @@ class Turns:
                 return
 
 
-async def in_thread(function: Callable[..., T], /, *args: Any) -> T:
+async def in_thread[T](function: Callable[..., T], /, *args: Any) -> T:
     """The `Executor` of functions that may call `wait`."""
     return await Turns().run(function, *args)
 
 
-def wait(request: Callable[[], Awaitable[T]]) -> T:
+def wait[T](request: Callable[[], Awaitable[T]]) -> T:
     """Block this thread while the event loop awaits `request()`; return or raise its outcome.
 
     Raises:
@@ -166,7 +166,7 @@ def doze(seconds: float) -> None:
     _own_turns().doze(seconds)
 
 
-class VirtualQueue(Generic[T]):
+class VirtualQueue[T]:
     """A `queue.SimpleQueue` whose `get` waits in virtual time."""
 
     def __init__(self) -> None:

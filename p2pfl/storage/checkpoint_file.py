@@ -237,7 +237,7 @@ class Checkpoints:
             if self._is_newest_good is None:
                 try:
                     self._is_newest_good = bool(read(self._newest, training=False))
-                except (OSError, StateError):
+                except OSError, StateError:
                     self._is_newest_good = False
             # a damaged newest file must not push the good previous one out
             keep = self._previous if self._is_newest_good else None

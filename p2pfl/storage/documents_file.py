@@ -37,7 +37,7 @@ def load_documents(directory: Path) -> list[Document]:
         documents = [Document(*row) for row in _FIELDS.validate_python(rows, strict=True)]
     except FileNotFoundError:
         return []
-    except (OSError, ValueError, TypeError, msgpack.UnpackException):
+    except OSError, ValueError, TypeError, msgpack.UnpackException:
         log.warning("%s cannot be read; the other nodes will send its content again", path)
         return []
     newest = max((one.published_at for one in documents), default=0.0)

@@ -280,7 +280,7 @@ def _can_resume(path: Path, swarm: str, layout: Layout | None) -> bool:
         if layout is not None:
             _check_owner(stored, path, swarm, layout)
             return not is_in_use(path)
-    except (OSError, StateError):
+    except OSError, StateError:
         return False
     return True
 
@@ -400,7 +400,7 @@ def _read_identity(path: Path) -> Identity | None:
         identity = None if is_newer else Identity.model_validate(fields)
     except ValidationError as error:
         raise StateError(f"{explain(error, Identity, str(file))}; {fix}") from None
-    except (ValueError, AttributeError, TypeError, RecursionError):
+    except ValueError, AttributeError, TypeError, RecursionError:
         raise StateError(f"{file} is damaged: not the JSON that was written; {fix}") from None
     if identity is None:
         raise StateError(

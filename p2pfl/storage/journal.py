@@ -32,7 +32,7 @@ from dataclasses import MISSING, dataclass, fields
 from functools import cache
 from pathlib import Path
 from threading import Lock
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 import numpy as np
 from pydantic import BaseModel, Json, ValidationError, create_model
@@ -44,7 +44,6 @@ from p2pfl.support.text import first_figures
 
 log = logging.getLogger(__name__)
 
-E = TypeVar("E", bound=Event)
 
 SCHEMA = 2
 ROWS = 200_000  # per table, kept and read
@@ -301,7 +300,7 @@ def _to_sql(value: Any) -> Any:
 # --- reading ------------------------------------------------------------------------------------
 
 
-def events(path: Path, kind: type[E], *, after: int = 0) -> list[E]:
+def events[E: Event](path: Path, kind: type[E], *, after: int = 0) -> list[E]:
     """The events of one kind, oldest first; as `read`, but typed and without `id` and `wall`."""
     rows = read(path, TABLES[kind].name, after=after)
     return [kind(**{n: v for n, v in row.items() if n not in ("id", "wall")}) for row in rows]

@@ -54,7 +54,7 @@ def list_models(state_dir: Path) -> Listing:
     def listed(path: Path) -> Listed | None:
         try:
             return _listed(path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             pass
         except StateError as error:
             damaged[path.stem] = str(error)
@@ -163,7 +163,7 @@ def _listed(path: Path) -> Listed:
     name = LATEST if reason == LATEST else path.stem
     try:
         provenance, layout = provenance_text.decode(about), about["layout"]
-    except (ValueError, LookupError):
+    except ValueError, LookupError:
         raise StateError(f"{path} is damaged: its header is not as p2pfl writes it") from None
     return Listed(name, path, reason, provenance, layout, path.stat().st_size)
 

@@ -35,7 +35,7 @@ def is_rolled_back(directory: Path, ledger_id: str, ledger: Ledger) -> bool:
         with open_nonblocking(directory / _FILE) as file:
             note = json.loads(file.read(_BYTES_MAX))
         return bool(note["ledger"] == ledger_id and note["releases"] > _releases(ledger))
-    except (OSError, ValueError, TypeError, LookupError, RecursionError):
+    except OSError, ValueError, TypeError, LookupError, RecursionError:
         return False
 
 

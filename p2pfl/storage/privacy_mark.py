@@ -56,5 +56,5 @@ def read(path: Path) -> str | None:
         with open_replaceable(path) as file:
             length = min(int.from_bytes(file.read(8), "little"), HEADER_BYTES_MAX)
             return str(json.loads(file.read(length))[METADATA].get(KEY, UNKNOWN))
-    except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError:
         return None

@@ -641,7 +641,7 @@ def _read(path: Path) -> Protection | None:
         return None
     except PermissionError:
         raise StateError(no_permission(file)) from None
-    except (OSError, ValueError, TypeError, LookupError, RecursionError):
+    except OSError, ValueError, TypeError, LookupError, RecursionError:
         raise StateError(
             f"{file} is damaged; put back a copy of it, or delete it and start with the key, "
             "epsilon and roster that this node had"
@@ -683,7 +683,7 @@ def _inferred(path: Path) -> Protection:
     privacy = _privacy_of_task(path)
     try:
         invitation = Invitation.parse(read_bounded(path / INVITATION_FILE).decode())
-    except (OSError, ConfigError, UnicodeDecodeError):
+    except OSError, ConfigError, UnicodeDecodeError:
         return Protection(access="unknown", privacy=privacy)
     if invitation.key is not None:
         return Protection(access="key", tag=invitation.key.tag, privacy=privacy)
@@ -701,5 +701,5 @@ def _privacy_of_task(path: Path) -> PrivacyConfig | None:
             return privacy
         shard = f"-{task['shard'].replace('/', '-of-')}" if task["shard"] else ""
         return privacy.model_copy(update={"data": Path(task["task"]).name + shard})
-    except (OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError):
+    except OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError:
         return None

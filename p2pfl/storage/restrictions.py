@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 from pydantic import BaseModel, ConfigDict
 
@@ -18,7 +17,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials import revocations
 from p2pfl.support.units import list_text
 
-Forgotten: TypeAlias = tuple[str, tuple[str, ...]]
+type Forgotten = tuple[str, tuple[str, ...]]
 """The words that complete "state directory D ...", and the options that keep the restriction."""
 
 _EVERYWHERE = ("", "0.0.0.0", "::")  # noqa: S104 (compared, not bound)

@@ -85,7 +85,7 @@ def read_task(directory: Path) -> dict[str, Any]:
         values: dict[str, Any] = dict(json.loads(read_bounded(path)))
     except OSError as error:
         raise StateError(f"{path} cannot be read: {error.strerror}") from None
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise damaged_task(directory) from None
     _check_format(path, values.pop("format", FORMAT))
     return values
@@ -144,7 +144,7 @@ def load_plan(directory: Path, text: str) -> DataPlan:
         raise
     except PermissionError:
         raise StateError(no_permission(directory / PLAN)) from None
-    except (OSError, ValueError, TypeError, OverflowError, KeyError, RecursionError):
+    except OSError, ValueError, TypeError, OverflowError, KeyError, RecursionError:
         raise StateError(f"{directory / PLAN} is damaged; delete it to count from zero") from None
     return DataPlan(text, time.time, used, ends, (previous_used, previous_ends))
 
@@ -213,7 +213,7 @@ async def serve_questions(
     async def reply() -> None:
         try:
             token, question = map(str, json.loads(read_bounded(request)))
-        except (OSError, ValueError, TypeError, RecursionError):
+        except OSError, ValueError, TypeError, RecursionError:
             return
         found: dict[str, object] = {"token": token}
         try:
@@ -401,7 +401,7 @@ def saved_listening(state_dir: Path) -> str | None:
     try:
         text = read_bounded(state_dir / LISTENING).decode().strip()
         return addresses.join(*addresses.parse(text))
-    except (OSError, ValueError, ConfigError):
+    except OSError, ValueError, ConfigError:
         return None
 
 

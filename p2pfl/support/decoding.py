@@ -143,7 +143,7 @@ def is_binary(text: str) -> bool:
 def _known(encoding: str) -> str:
     try:
         "a".encode(encoding)
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ConfigError(
             f"there is no encoding '{encoding}'; examples are utf-8, cp1250, cp1251 and shift_jis"
         ) from None

@@ -10,18 +10,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from functools import cache
 from operator import attrgetter
-from typing import Any, TypeVar, dataclass_transform
-
-T = TypeVar("T")
+from typing import Any, dataclass_transform
 
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
-def frozen(cls: type[T]) -> type[T]:
+def frozen[T](cls: type[T]) -> type[T]:
     """Make a hashable dataclass with slots; assigning to a field is a type error."""
     return dataclass(slots=True, unsafe_hash=True)(cls)
 
 
-def replaced(record: T, **changes: Any) -> T:
+def replaced[T](record: T, **changes: Any) -> T:
     """A fast `dataclasses.replace`, for a `frozen` class."""
     kind: Any = type(record)
     copy: T = kind(*_values_of(kind)(record))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
-from typing import Annotated, Any, ClassVar, Self, TypeAlias
+from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import (
     BaseModel,
@@ -29,9 +29,9 @@ CELL_ROWS = 10
 
 _UNPACKED_BYTES_MAX = 16 << 20
 
-Text: TypeAlias = Annotated[str, Field(max_length=1000)]
-Count: TypeAlias = Annotated[int, Field(ge=0, le=2**40)]
-Number: TypeAlias = Annotated[float, Field(ge=-NUMBER_MAX, le=NUMBER_MAX)]
+Text = Annotated[str, Field(max_length=1000)]
+Count = Annotated[int, Field(ge=0, le=2**40)]
+Number = Annotated[float, Field(ge=-NUMBER_MAX, le=NUMBER_MAX)]
 
 
 class Record(BaseModel):

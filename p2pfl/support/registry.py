@@ -12,12 +12,11 @@ from collections.abc import Callable, Iterable
 from functools import wraps
 from numbers import Real
 from os.path import realpath, sep
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
 from p2pfl.errors import ConfigError, RuleError, is_out_of_memory
 
 T = TypeVar("T")
-P = ParamSpec("P")
 
 _PACKAGE = __file__.rpartition("support")[0]
 
@@ -82,7 +81,7 @@ def is_built_in(function: Callable[..., object]) -> bool:
     return code is not None and code.co_filename.startswith(_PACKAGE)
 
 
-def guarded(
+def guarded[**P, T](
     what: str,
     function: Callable[P, T],
     check: Callable[[Any], T] | None = None,

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -45,7 +45,7 @@ from p2pfl.support.units import list_text
 
 log = logging.getLogger(__package__)
 
-_Work: TypeAlias = str | Path | Mapping[str, Any] | Callable[..., Any] | object
+type _Work = str | Path | Mapping[str, Any] | Callable[..., Any] | object
 
 _PLANNED = {"churn": Churn, "faults": Faults}
 """The tables to which actions add events."""

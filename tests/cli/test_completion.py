@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeAlias
 
 import pytest
 
@@ -19,7 +18,7 @@ from tests.cli.commands import output
 from tests.platforms import needs_posix
 
 HERE = Path(sys.executable).parent
-Complete: TypeAlias = Callable[[str], list[str]]
+type Complete = Callable[[str], list[str]]
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 import pytest
 from aiohttp import web
@@ -138,7 +138,7 @@ async def test_without_an_address_nodes_are_found_by_mdns() -> None:
 
 # --- which node is followed -----------------------------------------------------------------------
 
-Until: TypeAlias = Callable[[Callable[[Snapshot], object]], Awaitable[Snapshot]]
+type Until = Callable[[Callable[[Snapshot], object]], Awaitable[Snapshot]]
 
 
 @asynccontextmanager

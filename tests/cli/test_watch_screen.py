@@ -40,7 +40,7 @@ async def shown(
     """The screen, once the last of these views is drawn."""
     parsed = [View(json.loads(json.dumps(one))) for one in views]
 
-    async def snapshots() -> AsyncGenerator[Snapshot, None]:
+    async def snapshots() -> AsyncGenerator[Snapshot]:
         yield Snapshot(None, "looking for nodes", is_live=False)
         for one in parsed:
             await asyncio.sleep(0)

@@ -115,7 +115,7 @@ def python_line(name, found):
     is_model = inspect.isclass(found) and issubclass(found, BaseModel)
     try:
         given = inspect.signature(found).parameters.values()
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return f"name {name}"
     if is_model or getattr(found, "_is_protocol", False) or hasattr(found, "__members__"):
         return f"name {name}"

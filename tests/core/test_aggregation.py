@@ -434,7 +434,7 @@ def test_a_rule_allocates_its_result_and_a_few_megabytes(name, nnm):
 # --- other implementations -----------------------------------------------------------------------
 
 BYZFL = "needs byzfl: pip install --no-deps byzfl==0.0.11 (with torch and scipy)"
-KRUM = "needs krum, on Python 3.12 or later: pip install --no-deps krum==0.9.1 (with torch)"
+KRUM = "needs krum: pip install --no-deps krum==0.9.1 (with torch)"
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeAlias
 
 ROOT = Path(__file__).parents[2]
 DOCUMENTS = tuple(
@@ -88,7 +87,7 @@ class Command:
         return f"{self.document}:{self.line} {self.text}"
 
 
-Step: TypeAlias = Listing | Cell | Command
+type Step = Listing | Cell | Command
 
 
 def blocks(text: str) -> Iterator[Block]:

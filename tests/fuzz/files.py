@@ -266,7 +266,7 @@ def _signed_identity(data: bytes, folder: Path) -> None:
     """The same with the checksum that it should have, where it is JSON at all."""
     try:
         fields = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     if isinstance(fields, dict):
         fields.pop("checksum", None)
@@ -315,7 +315,7 @@ def _journal_values(data: bytes, folder: Path) -> None:
     """A sound database with anything in its cells: rows of [table, {column: value}]."""
     try:
         rows = msgpack.unpackb(data, strict_map_key=False)
-    except (ValueError, TypeError, RecursionError, msgpack.UnpackException):
+    except ValueError, TypeError, RecursionError, msgpack.UnpackException:
         return
     if not isinstance(rows, list):
         return

@@ -32,7 +32,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from ipaddress import IPv6Address
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -42,7 +42,6 @@ BURST = "64kb"
 STOP_S = 30.0
 
 _numbers = itertools.count()
-Test = TypeVar("Test", bound=Callable[..., Any])
 
 
 @functools.cache
@@ -63,7 +62,7 @@ def missing() -> str | None:
     return None
 
 
-def needs_netns(test: Test) -> Test:
+def needs_netns[Test: Callable[..., Any]](test: Test) -> Test:
     """Mark a test (or a class) that makes a `Lan`: skipped, with the reason, where it cannot."""
     reason = missing()
     return pytest.mark.netns(pytest.mark.skipif(reason is not None, reason=str(reason))(test))

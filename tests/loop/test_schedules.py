@@ -18,9 +18,6 @@ from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
 from tests.tiers import seeds
 
-# the SequentialLR of torch 2.6 warns of its own call, in the plain script too
-pytestmark = pytest.mark.filterwarnings("ignore:The epoch parameter in:UserWarning")
-
 EPOCHS = 4
 
 

@@ -70,7 +70,7 @@ class Fit:
             getattr(self, self.library)(
                 Stream(rows) if self.is_stream else rows, rows[: self.test_rows]
             )
-        except (KeyboardInterrupt, InterruptedError):
+        except KeyboardInterrupt, InterruptedError:
             self.swarm.close()
         return self
 

@@ -45,7 +45,7 @@ def _sources():
     command = ["git", "-C", Path(__file__).parents[2], "archive", COMMIT, TODAY]
     try:
         archive = subprocess.run(command, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return {}
     with tarfile.open(fileobj=io.BytesIO(archive)) as files:
         names = [name for name in files.getnames() if name.endswith(".py")]

@@ -130,7 +130,14 @@ def test_a_member_alone_keeps_the_bits_of_its_plain_script():
     for _ in range(50):
         plain.step()
     assert a.means == plain.means
-    assert all(map(torch.equal, a.model.state_dict().values(), plain.model.state_dict().values()))
+    assert all(
+        map(
+            torch.equal,
+            a.model.state_dict().values(),
+            plain.model.state_dict().values(),
+            strict=False,
+        )
+    )
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,7 +28,7 @@ from p2pfl.errors import ConfigError, RuleError
 from p2pfl.support.frozen import frozen
 from p2pfl.support.registry import Registry, guarded
 
-Bytes: TypeAlias = NDArray[np.uint8]
+Bytes = NDArray[np.uint8]
 
 INT8_BLOCK = 256
 _INT8 = np.dtype([("scale", "<f4"), ("q", "i1", (INT8_BLOCK,))])

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from functools import reduce
 from hashlib import shake_128
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.lib.stride_tricks import sliding_window_view
@@ -22,7 +22,7 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of, unit_of, units_in
 
-Blocks: TypeAlias = NDArray[Any]
+type Blocks = NDArray[Any]
 
 REQUEST = np.dtype(
     [("range", "u1"), ("basis", "u1"), ("check", "<u2"), ("low", "u1", (BLOCK // 2,))]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 
@@ -15,9 +15,9 @@ from p2pfl.core.durations import Stopwatch
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.parts import unit_of, units_in, units_of
 
-Follow: TypeAlias = Callable[[slice], Vector]
+type Follow = Callable[[slice], Vector]
 """Moves some values of the weights that the steps began with to the node's; returns their move."""
-Move: TypeAlias = Callable[[Follow, Callable[[slice], bool]], None]
+type Move = Callable[[Follow, Callable[[slice], bool]], None]
 """Adds to a learner's weights what `Follow` returns, for the slices that have changed."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,7 +23,7 @@ from p2pfl.core.parameters.parts import BLOCK, FlowWatcher
 
 _CHUNK = codec_of(NEAR).chunk
 
-Work: TypeAlias = Generator[None, None, bool]
+type Work = Generator[None, None, bool]
 """Returns whether the flow was admitted."""
 
 

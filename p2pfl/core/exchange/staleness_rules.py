@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from p2pfl.config import GossipConfig
 from p2pfl.support.registry import Registry, checked_share, guarded
@@ -39,7 +39,7 @@ class Lag(NamedTuple):
     config: GossipConfig
 
 
-Discount: TypeAlias = Callable[[Lag], float]
+type Discount = Callable[[Lag], float]
 
 
 @dataclass(frozen=True)

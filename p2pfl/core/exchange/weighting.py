@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from p2pfl.config import GossipConfig
 from p2pfl.support.registry import Registry, checked_share, guarded
@@ -91,7 +91,7 @@ class Pair:
         return 1.0
 
 
-Weigh: TypeAlias = Callable[[Meeting], float]
+type Weigh = Callable[[Meeting], float]
 
 
 @dataclass(frozen=True)

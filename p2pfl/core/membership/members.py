@@ -8,14 +8,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 import numpy as np
 
 from p2pfl.config import MembershipConfig
 from p2pfl.core.wire.messages import Rumour, Status
 
-Version: TypeAlias = tuple[int, int]
+type Version = tuple[int, int]
 """(incarnation, refutation)."""
 
 MAX_RUMOUR_LEAD = 1000

@@ -6,7 +6,7 @@ Rounding is stochastic, since a decay of less than 0.4 % would otherwise never t
 
 from __future__ import annotations
 
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -58,7 +58,7 @@ class Halves:
         return self[:]
 
 
-Estimate: TypeAlias = Vector | Halves
+type Estimate = Vector | Halves
 """(d,) values in either width. Change them by assignment, as in `values[at] += change`."""
 
 

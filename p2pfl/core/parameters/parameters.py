@@ -13,14 +13,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
 
-Vector: TypeAlias = NDArray[np.float32]
+Vector = NDArray[np.float32]
 
 JSON_SUFFIX = "_json"
 _SEPARATOR = ", "

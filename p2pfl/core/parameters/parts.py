@@ -8,7 +8,6 @@ any part.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -86,7 +85,8 @@ class Part:
         """Which blocks of x a slice of the part consists of."""
         per_unit = unit_of(self._x.size) // BLOCK
         unit, inside = np.divmod(np.arange(at.start // BLOCK, -(-at.stop // BLOCK)), per_unit)
-        return self._units[unit] * per_unit + inside
+        blocks: NDArray[np.intp] = self._units[unit] * per_unit + inside
+        return blocks
 
     def __getitem__(self, at: slice) -> Vector:
         return self._x[self._index(at)] if self.view is None else self.view[at]
@@ -101,10 +101,10 @@ class Part:
         return (self.blocks(at)[:, None] * BLOCK + np.arange(BLOCK)).ravel()[: at.stop - at.start]
 
 
-Values: TypeAlias = Vector | Part
-Step: TypeAlias = Callable[[slice], bool]
+type Values = Vector | Part
+type Step = Callable[[slice], bool]
 """Processes one chunk; returns False to stop the flow from that chunk on."""
-FlowWatcher: TypeAlias = Callable[[slice, Vector, int], None]
+type FlowWatcher = Callable[[slice, Vector, int], None]
 """Gets `at`, `flow` and `sign` after x has taken `sign * flow`. It must not change the flow."""
 
 

@@ -17,7 +17,6 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,9 +25,9 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy import privacy
 from p2pfl.errors import LearnerError
 
-Hashes: TypeAlias = NDArray[np.uint64]
-Rows: TypeAlias = NDArray[np.intp]
-NoisyCount: TypeAlias = Callable[[int, float], float]
+type Hashes = NDArray[np.uint64]
+type Rows = NDArray[np.intp]
+type NoisyCount = Callable[[int, float], float]
 """(count, sigma) -> the count plus Gaussian noise."""
 
 NO_HASHES: Hashes = np.empty(0, np.uint64)

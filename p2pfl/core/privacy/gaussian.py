@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import chunks
 
-RandomBytes: TypeAlias = Callable[[int], bytes]
+type RandomBytes = Callable[[int], bytes]
 
 MARGIN = 0.999
 """Records are clipped to this share of C; the rest covers rounding, to float32 and to the grid."""
@@ -44,10 +43,13 @@ def add_noise(
 
 def uniform(size: int, random_bytes: RandomBytes) -> NDArray[np.float64]:
     """(size,) in [0, 1), of 53 bits each."""
-    return (np.frombuffer(random_bytes(8 * size), "<u8") >> 11).astype(float) * 2.0**-53
+    values: NDArray[np.float64] = (np.frombuffer(random_bytes(8 * size), "<u8") >> 11).astype(
+        float
+    ) * 2.0**-53
+    return values
 
 
 def normal(size: int, random_bytes: RandomBytes) -> NDArray[np.float64]:
     """Box-Muller; each pair gives one value, since two would constrain each other."""
     radius = np.sqrt(-2 * np.log1p(-uniform(size, random_bytes)))
-    return radius * np.cos(2 * np.pi * uniform(size, random_bytes))  # type: ignore[no-any-return]
+    return radius * np.cos(2 * np.pi * uniform(size, random_bytes))

@@ -13,12 +13,11 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from statistics import NormalDist
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-Steps: TypeAlias = Mapping[tuple[float, float], int]
+type Steps = Mapping[tuple[float, float], int]
 """(sampling rate q, noise multiplier sigma) -> number of such steps."""
 
 FALSE_ALARMS = 0.01

@@ -21,7 +21,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from hashlib import blake2b
-from typing import Any, TypeAlias
+from typing import Any
 
 import msgpack
 
@@ -45,7 +45,7 @@ _CONTEST_PAUSE_S = 60.0
 """Two copies of a node overwrite each other's documents no more often."""
 _VERSION_MAX = 2**63 - 1
 
-Key: TypeAlias = tuple[str, str]
+type Key = tuple[str, str]
 """(author, name)."""
 
 
@@ -340,7 +340,7 @@ def _listed(retirement: bytes) -> dict[Key, int]:
     try:
         rows = msgpack.unpackb(retirement, max_array_len=DOCUMENTS_MAX)
         versions = {(str(author), str(name)): version for author, name, version in rows}
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return {}
     return {
         key: version

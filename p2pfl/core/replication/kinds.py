@@ -9,15 +9,13 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from p2pfl.errors import ConfigError
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
-class DocumentKind(Generic[T]):
+class DocumentKind[T]:
     """What the documents of one name hold.
 
     Attributes:
@@ -36,7 +34,7 @@ KINDS: dict[str, DocumentKind[Any]] = {}
 """The kinds that the modules imported so far have declared, by name."""
 
 
-def declare(name: str, parse: Callable[[bytes], T], *, tells_of_data: bool) -> DocumentKind[T]:
+def declare[T](name: str, parse: Callable[[bytes], T], *, tells_of_data: bool) -> DocumentKind[T]:
     """Register a kind of document and return it.
 
     Raises:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
 
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.replication.kinds import DocumentKind
 from p2pfl.errors import WireError
 
-T = TypeVar("T")
 
-
-class Reader(Generic[T]):
+class Reader[T]:
     """Returns the same object for as long as a document's bytes do not change.
 
     Args:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection
 from dataclasses import astuple, dataclass, replace
 from enum import StrEnum
 from functools import cached_property
-from typing import Annotated, Any, TypeAlias, TypeVar
+from typing import Annotated, Any
 
 import msgpack
 import numpy as np
@@ -38,8 +38,6 @@ from p2pfl.support.frozen import frozen
 from p2pfl.support.pages import pieces
 from p2pfl.support.units import list_text
 from p2pfl.support.wall_clock import TOLERANCE_S
-
-T = TypeVar("T")
 
 SITES_MAX = 50
 """A larger swarm does not seal: each member needs a document more, of which there are 256."""
@@ -83,11 +81,11 @@ RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER
 """The facts that describe the run, and not a site's settings. With the settings of a private site
 they reach `ENTRIES_MAX`, above which a receipt is refused."""
 
-Digest: TypeAlias = Annotated[bytes, raw(32)]
-Name: TypeAlias = Annotated[str, label(64)]
-LayoutDigest: TypeAlias = Annotated[str, matches("[0-9a-f]{16}")]
-Sentence: TypeAlias = Annotated[str, label(200)]
-IsSigned: TypeAlias = Callable[[str, bytes, bytes], bool]
+Digest = Annotated[bytes, raw(32)]
+Name = Annotated[str, label(64)]
+LayoutDigest = Annotated[str, matches("[0-9a-f]{16}")]
+Sentence = Annotated[str, label(200)]
+type IsSigned = Callable[[str, bytes, bytes], bool]
 """(node, message, proof) -> whether that node has signed it; see `ports.Signer`."""
 
 
@@ -398,7 +396,7 @@ def pack(record: Any) -> bytes:
     return bytes(msgpack.packb(astuple(record)))
 
 
-def unpacker(kind: type[T], list_max: int = 4 * SITES_MAX) -> Callable[[bytes | memoryview], T]:
+def unpacker[T](kind: type[T], list_max: int = 4 * SITES_MAX) -> Callable[[bytes | memoryview], T]:
     """Return the function that parses untrusted bytes of `pack`, or raises `WireError`."""
     check = parsed(kind)
     name = kind.__name__.lower()

@@ -13,13 +13,13 @@ from collections.abc import Callable
 from enum import StrEnum
 from functools import cache, lru_cache
 from ipaddress import AddressValueError, IPv4Address, IPv6Address
-from typing import Any, TypeAlias, get_type_hints
+from typing import Any, get_type_hints
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.errors import WireError
 from p2pfl.support.text import printable
 
-Check: TypeAlias = Callable[[str, Any], Any]
+type Check = Callable[[str, Any], Any]
 """(field name, received value) -> validated value."""
 
 _MAX_COUNT = 2**63 - 1

@@ -48,7 +48,7 @@ def difference(layout: Layout, description: bytes) -> str:
         if key.startswith(_SHAPE) and not (yours and other):
             who = "you" if yours else "they"
             return f"other model: only {who} share {key.removeprefix(_SHAPE)[:_SHOWN]}"
-        equal = sum(takewhile(bool, map(eq, yours, other)))
+        equal = sum(takewhile(bool, map(eq, yours, other, strict=False)))
         start = equal - _SHOWN // 3 if equal > 2 * _SHOWN // 3 else 0
         both = f"yours {_excerpt(yours, start)}, theirs {_excerpt(other, start)}"
         hint = _ROUNDING if key == _FROZEN and _has_other_frozen_values(ours, theirs) else ""
@@ -98,7 +98,7 @@ def _both(layout: Layout, description: bytes) -> tuple[dict[str, str], dict[str,
     try:
         text = zlib.decompressobj().decompress(description, _TEXT_BYTES_MAX)
         is_brief, theirs = json.loads(text)
-    except (zlib.error, ValueError, TypeError, RecursionError):
+    except zlib.error, ValueError, TypeError, RecursionError:
         return {}, {}
     if not isinstance(theirs, dict) or not all(isinstance(one, str) for one in theirs.values()):
         return {}, {}

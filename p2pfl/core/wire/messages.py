@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import field, replace
 from enum import StrEnum
-from typing import Annotated, TypeAlias
+from typing import Annotated
 
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.parameters.parts import UNITS_MAX
@@ -75,11 +75,11 @@ UPDATES_BYTES_MAX = 1 << 25
 BITMAP = packed(UNITS_MAX // 8)
 SHAPES = packed(1 << 14)
 
-Count: TypeAlias = Annotated[int, count]
-Age: TypeAlias = Annotated[int, count_to(53)]
-Real: TypeAlias = Annotated[float, real]
-NodeId: TypeAlias = Annotated[str, matches("[0-9a-f]{8,64}")]
-DocumentName: TypeAlias = Annotated[str, matches("[a-z0-9-]{1,16}")]
+Count = Annotated[int, count]
+Age = Annotated[int, count_to(53)]
+Real = Annotated[float, real]
+NodeId = Annotated[str, matches("[0-9a-f]{8,64}")]
+DocumentName = Annotated[str, matches("[a-z0-9-]{1,16}")]
 
 
 class Reason(StrEnum):
@@ -241,10 +241,8 @@ class Piece:
     data: Annotated[bytes, packed(DOCUMENT_BYTES_MAX)]
 
 
-Inventory: TypeAlias = Annotated[
-    tuple[Holding, ...] | None, optional(many(parsed(Holding), DOCUMENTS_MAX))
-]
-Pieces: TypeAlias = Annotated[tuple[Piece, ...], many(parsed(Piece), DOCUMENTS_MAX)]
+Inventory = Annotated[tuple[Holding, ...] | None, optional(many(parsed(Holding), DOCUMENTS_MAX))]
+Pieces = Annotated[tuple[Piece, ...], many(parsed(Piece), DOCUMENTS_MAX)]
 
 
 @frozen
@@ -375,9 +373,9 @@ class Offset:
     start: Count
 
 
-NoteVersions: TypeAlias = Annotated[tuple[NoteVersion, ...], many(parsed(NoteVersion), NOTES_MAX)]
-SignedNotes: TypeAlias = Annotated[tuple[SignedNote, ...], many(parsed(SignedNote), NOTES_MAX)]
-Offsets: TypeAlias = Annotated[tuple[Offset, ...], many(parsed(Offset), WANTS_MAX)]
+NoteVersions = Annotated[tuple[NoteVersion, ...], many(parsed(NoteVersion), NOTES_MAX)]
+SignedNotes = Annotated[tuple[SignedNote, ...], many(parsed(SignedNote), NOTES_MAX)]
+Offsets = Annotated[tuple[Offset, ...], many(parsed(Offset), WANTS_MAX)]
 
 
 @frozen
@@ -521,10 +519,8 @@ class Model:
     payload: Encoded | None
 
 
-Request: TypeAlias = (
-    Exchange | QueryOutcome | Probe | Pull | Sync | CopyModel | RoundSync | ShareUpdates
-)
-Reply: TypeAlias = (
+Request = Exchange | QueryOutcome | Probe | Pull | Sync | CopyModel | RoundSync | ShareUpdates
+Reply = (
     Flow
     | ModelReply
     | CatchUp
@@ -539,7 +535,7 @@ Reply: TypeAlias = (
     | RoundSynced
     | SharedUpdates
 )
-Body: TypeAlias = Request | Reply
+Body = Request | Reply
 
 
 @frozen

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
-from typing import Any, TypeAlias, get_args
+from typing import Any, get_args
 
 import msgpack
 import numpy as np
@@ -138,7 +138,7 @@ _FIELDS = {
 }
 assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
-_WithPayload: TypeAlias = (
+_WithPayload = (
     Exchange
     | Flow
     | ModelReply
@@ -361,7 +361,7 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
 
 # --- node status values --------------------------------------------------------------------------
 
-Value: TypeAlias = bool | int | float | str | list[Any] | None
+type Value = bool | int | float | str | list[Any] | None
 
 
 def pack_values(values: Mapping[str, Value]) -> bytes:
@@ -380,7 +380,7 @@ def unpack_values(data: bytes, *, only: str = "") -> dict[str, Value]:
     most = _MAX_STATUS_ITEMS
     try:
         found = msgpack.unpackb(data, raw=False, max_array_len=most, max_map_len=most)
-    except (ValueError, RecursionError, msgpack.UnpackException):
+    except ValueError, RecursionError, msgpack.UnpackException:
         return {}
     if not isinstance(found, dict):
         return {}

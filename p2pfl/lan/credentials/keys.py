@@ -298,7 +298,7 @@ class NodeKey:
             )
         try:
             private = serialization.load_pem_private_key(data, None)
-        except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
+        except ValueError, TypeError, UnsupportedAlgorithm, InternalError:
             private = None
         if not isinstance(private, Ed25519PrivateKey):
             raise StateError(
@@ -352,7 +352,7 @@ def is_signature(public: bytes, message: bytes, signature: bytes) -> bool:
     """Whether `signature` (64 bytes) is that of `message` by a raw public key (32 bytes)."""
     try:
         Ed25519PublicKey.from_public_bytes(public).verify(signature, message)
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         return False
     return True
 

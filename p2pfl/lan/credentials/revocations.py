@@ -293,7 +293,7 @@ def verify_evidence(path: Path) -> Case:
 def _format_of(data: bytes) -> object:
     try:
         return json.loads(data)["format"]
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         return None
 
 
@@ -305,7 +305,7 @@ def _upgrade(data: bytes) -> bytes:
             statement["node"] = old["node"]
             statement["proof"] = old["public_key"] + statement.pop("signature")
         return json.dumps({"swarm": old["run"], "statements": old["statements"]}).encode()
-    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+    except ValueError, LookupError, TypeError, OverflowError, RecursionError:
         return data
 
 

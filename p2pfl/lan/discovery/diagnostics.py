@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
 from zeroconf import DNSQuestionType, ServiceStateChange, Zeroconf
 from zeroconf import Error as ZeroconfError
@@ -49,7 +49,7 @@ from p2pfl.ports import PeerAnnouncement
 from p2pfl.support import shell
 from p2pfl.support.text import printable
 
-Grade: TypeAlias = Literal["ok", "info", "wrong"]
+type Grade = Literal["ok", "info", "wrong"]
 
 BROWSE_S, ECHO_S = 3.0, 2.0
 SETTLED_S = 20.0
@@ -429,7 +429,7 @@ async def echo_finding(interface: Interface, source: str) -> Finding:
             await listener.zeroconf.async_wait_for_start()
             await announcer.async_register_service(service, cooperating_responders=True)
             await heard.wait()
-    except (OSError, TimeoutError, ZeroconfError):
+    except OSError, TimeoutError, ZeroconfError:
         return _finding("unheard", name=interface.name, source=source)
     return _finding("heard", name=interface.name, source=source)
 

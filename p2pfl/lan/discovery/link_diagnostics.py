@@ -11,13 +11,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 from p2pfl.lan.addresses import parse
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.transport.status_request import STATUS_S, StatusReply, request_statuses
-
-T = TypeVar("T")
 
 STATUS_TRIES, SMALL_TRIES = 6, 18
 SPREAD_S = 3.0
@@ -74,7 +71,7 @@ async def second_look(
     return replace(missed, outcome="lossy") if any(arrived) or has_large else missed
 
 
-def _spread(
+def _spread[T](
     group: asyncio.TaskGroup, ask: Callable[[], Awaitable[T]], count: int
 ) -> list[asyncio.Task[T]]:
     async def ask_after(delay_s: float) -> T:
@@ -99,5 +96,5 @@ async def _small_reply_arrives(address: str) -> bool:
                 return bool(await reader.read(1))
             finally:
                 writer.close()
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return False

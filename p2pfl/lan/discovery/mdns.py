@@ -108,7 +108,7 @@ class Mdns:
         self._has_changed = asyncio.Event()
         self._has_new_key = False
 
-    async def events(self) -> AsyncGenerator[PeerAnnouncement, None]:
+    async def events(self) -> AsyncGenerator[PeerAnnouncement]:
         """Yield announcements until closed; closing sends an mDNS goodbye.
 
         Nothing is sent before iteration starts. Only one reader is supported.
@@ -243,7 +243,7 @@ class Mdns:
 
     async def _changes(
         self, responders: Sequence[AsyncZeroconf]
-    ) -> AsyncGenerator[PeerAnnouncement, None]:
+    ) -> AsyncGenerator[PeerAnnouncement]:
         """Yield changed announcements until the local interfaces or addresses change."""
         zeroconfs = [responder.zeroconf for responder in responders]
         clock = asyncio.get_running_loop().time

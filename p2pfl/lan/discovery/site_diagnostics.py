@@ -8,7 +8,7 @@ from __future__ import annotations
 import platform
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pfl.core.wire import releases
 from p2pfl.errors import ConfigError
@@ -22,7 +22,7 @@ from p2pfl.node.member_status import HOST, OUTBOUND_ONLY
 from p2pfl.node.peers.peering import GIVEN_AS_PEER
 from p2pfl.support.units import list_text
 
-Check: TypeAlias = tuple[str, dict[str, Any]]
+type Check = tuple[str, dict[str, Any]]
 
 _FAR_S = 8.0
 """Time for a status from another site, by either route."""

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 from p2pfl.core.durations import CostPause
 from p2pfl.ports import Clock
@@ -16,10 +15,8 @@ TTL_FACTOR = 20.0
 """Lifetime as a multiple of the computation time: at most 5 % of a core."""
 _TTL_MAX_S = 10.0
 
-T = TypeVar("T")
 
-
-class Cached(Generic[T]):
+class Cached[T]:
     """A value that is recomputed on demand once it has expired.
 
     Args:

@@ -198,7 +198,7 @@ async def _look_up(name: str) -> Sequence[IPv4Address | IPv6Address]:
     try:
         async with asyncio.timeout(_LOOKUP_S):
             found = await asyncio.get_running_loop().getaddrinfo(name, None)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ()
     return [ip_address(address[0]) for *_, address in found]
 

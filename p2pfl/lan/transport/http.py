@@ -25,7 +25,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import lru_cache
 from http import HTTPStatus
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 
 import aiohttp
 import numpy as np
@@ -90,7 +90,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Mount: TypeAlias = Callable[[web.Application, Service, Listener], None]
+type Mount = Callable[[web.Application, Service, Listener], None]
 """Adds routes before the node starts serving; their handlers must await `Listener.rate_limit`."""
 
 _CONNECT_S = 1.0
@@ -317,7 +317,7 @@ class HttpTransport:
         try:
             host, port = parse(address)
             return _built_url(scheme=scheme, host=host, port=port, path=f"/v1/{kind}")
-        except (ConfigError, ValueError):
+        except ConfigError, ValueError:
             raise PeerUnreachable(f"'{address[:80]}' is not host:port") from None
 
     def _check_sender(self, response: _Response, sent: Packet, reply: Packet) -> None:

@@ -29,7 +29,7 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
@@ -53,10 +53,10 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Wall: TypeAlias = Callable[[], float]
+type Wall = Callable[[], float]
 """Returns Unix seconds; used only for certificate expiry."""
 
-Ban: TypeAlias = Callable[[str], bool]
+type Ban = Callable[[str], bool]
 """Returns whether the node with this id is banned."""
 
 HANDSHAKE_S = 5.0
@@ -580,7 +580,6 @@ def _speaks_tls(accepted: socket.socket) -> bool:
 def abort(handler: web.RequestHandler) -> None:
     """Close a connection immediately, discarding unsent data."""
     transport = handler.transport
-    # in this order: Python 3.11.2 cannot abort a TLS transport that was closed twice
     if transport is not None:
         transport.abort()
     handler.force_close()

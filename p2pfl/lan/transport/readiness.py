@@ -70,7 +70,7 @@ class Readiness:
 def _select(sockets: list[socket.socket]) -> list[socket.socket]:
     try:
         return select.select(sockets, [], [], _SELECT_S)[0]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         if any(sock.fileno() < 0 for sock in sockets):  # its task was cancelled and has closed it
             return []
         raise

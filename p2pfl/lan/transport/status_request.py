@@ -9,7 +9,7 @@ import asyncio
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal
 
 import aiohttp
 
@@ -21,7 +21,7 @@ from p2pfl.support.text import printable
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
 
-Outcome: TypeAlias = Literal[
+type Outcome = Literal[
     "node",
     "denied",
     "clock",

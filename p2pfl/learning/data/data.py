@@ -6,7 +6,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from blake3 import blake3
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from p2pfl.learning.data.loader import Loader
     from p2pfl.learning.partition import Partition, Shard
 
-Data: TypeAlias = "Arrays | Loader"
+type Data = "Arrays | Loader"
 
 NO_SAMPLES: Arrays = np.zeros(0, np.float32), np.zeros(0, np.int64)
 _CHUNK_VALUES = 1 << 18
@@ -167,7 +167,7 @@ def as_empty(given: Any) -> Arrays | None:
     try:
         if any(len(part) for part in parts):
             return None
-    except (TypeError, NotImplementedError):  # a stream has no length
+    except TypeError, NotImplementedError:  # a stream has no length
         return None
     row = getattr(given[0], "shape", (0,))[1:] if is_pair(given) else ()
     return np.zeros((0, *row), np.float32), NO_SAMPLES[1]

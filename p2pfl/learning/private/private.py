@@ -13,7 +13,7 @@ import logging
 import os
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,8 +29,8 @@ from p2pfl.learning.private.private_data import check_id_count
 
 log = logging.getLogger(__name__)
 
-Sum: TypeAlias = NDArray[np.float64]
-ClippedSum: TypeAlias = Callable[[NDArray[np.intp], float], Sum]
+type Sum = NDArray[np.float64]
+type ClippedSum = Callable[[NDArray[np.intp], float], Sum]
 """(rows, C) -> (d,) the sum of these records' gradients, each clipped to norm C."""
 
 
@@ -219,7 +219,8 @@ def sum_clipped(gradients: NDArray[Any], clip: float) -> Sum:
     wide = gradients.astype(np.float64)
     norms = np.sqrt(np.einsum("nd,nd->n", wide, wide))
     wide[~np.isfinite(norms)] = 0
-    return clip_factors(norms, clip) @ wide
+    total: Sum = clip_factors(norms, clip) @ wide
+    return total
 
 
 def clip_factors(norms: Sum, clip: float) -> Sum:

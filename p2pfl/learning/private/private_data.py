@@ -161,7 +161,7 @@ def _numbers(values: Any, classes: Mapping[str, int]) -> NDArray[Any]:
     def number(cell: Any) -> float:
         try:
             return float(classes[cell] if classes and isinstance(cell, str) else cell)
-        except (KeyError, TypeError, ValueError, OverflowError):
+        except KeyError, TypeError, ValueError, OverflowError:
             return np.nan
 
     return np.array([number(cell) for cell in np.asarray(values, object).flat]).reshape(array.shape)

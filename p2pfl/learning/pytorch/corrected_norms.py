@@ -274,7 +274,7 @@ def _is_traced(args: Sequence[Any]) -> bool:
     if torch._C._are_functorch_transforms_active():
         return True
     if torch.compiler.is_dynamo_compiling():
-        return getattr(torch.compiler, "is_exporting", bool)()  # torch 2.6 lacks it
+        return torch.compiler.is_exporting()
     return torch.jit.is_tracing() or any(  # type: ignore[attr-defined, no-untyped-call]
         isinstance(one, torch.fx.Proxy) or is_fake(one) or getattr(one, "is_meta", False)
         for one in args

@@ -173,7 +173,7 @@ class Mirrored:
             image = moved.new_zeros(len(right), matrix.rows).addmm_(right.float(), moved.T)
             parts += image, moved.new_zeros(right.shape).addmm_(image, moved)
         arrays = download(parts)
-        return list(map(Sketch, arrays[::2], arrays[1::2]))
+        return list(map(Sketch, arrays[::2], arrays[1::2], strict=False))
 
     def _terms(self, moves: Sequence[tuple[Move, float]]) -> dict[int, list[_Term]]:
         """Put moves on the device, and sort them by parameter."""

@@ -9,7 +9,7 @@ import inspect
 import logging
 import math
 from collections.abc import Callable, Container, Sequence
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Loss: TypeAlias = float | Tensor
+type Loss = float | Tensor
 """On an accelerator a loss stays a tensor, since reading it would wait for all queued work."""
 
 WARM_UP_STEPS, CLIP_NORM = 20, 1.0

@@ -196,8 +196,9 @@ def _constants(module: nn.Module) -> Iterator[tuple[str, Tensor, bool]]:
         if isinstance(layer, nn.modules.loss._Loss):
             continue  # class weights are each node's own
         for attribute, value in (*layer._buffers.items(), *vars(layer).items()):
-            is_constant = isinstance(value, Tensor) and not value.requires_grad
-            if is_constant and not _MEASURED.search(attribute):
+            if not isinstance(value, Tensor) or value.requires_grad:
+                continue
+            if not _MEASURED.search(attribute):
                 yield prefix + attribute, value, attribute in layer._buffers
 
 

@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from p2pfl.build import Prepared, banner, run_node
 from p2pfl.build.assembly import TransportWrapper
@@ -31,8 +31,8 @@ T = TypeVar("T")
 
 _ARGUMENTS = {"name": "name=", "state-dir": "state_dir="}
 
-Attend: TypeAlias = Callable[[Node], Coroutine[Any, Any, None]]
-Configure: TypeAlias = Callable[
+type Attend = Callable[[Node], Coroutine[Any, Any, None]]
+type Configure = Callable[
     [DeviceConfig, str | None, str | None], tuple[DeviceConfig, str | None, str | None]
 ]
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -32,7 +32,7 @@ from p2pfl.loop.background.timing import Channel, Timing
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights
 
-Weights: TypeAlias = "ModuleWeights | ArrayWeights"
+type Weights = "ModuleWeights | ArrayWeights"
 
 
 class WorkingCopy:
@@ -186,7 +186,7 @@ class WorkingCopy:
         self._send(movement)
         try:
             take_back()
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             take_back()  # the program's handler may change the model, or train on
             raise
 

@@ -238,7 +238,7 @@ class Counter:
         self._notes.begin()
         return saved
 
-    def give(self, item: T) -> Generator[T, None, None]:
+    def give(self, item: T) -> Generator[T]:
         """Yield an epoch or a step to the script, and notice if it drops the iterator."""
         try:
             yield item

@@ -107,7 +107,7 @@ class Epochs:
 
     # --- epochs ----------------------------------------------------------------------------------
 
-    def __iter__(self) -> Generator[Epoch, None, None]:
+    def __iter__(self) -> Generator[Epoch]:
         counter, run, number = self._counter, self._lifecycle.run, 0
         saved = counter.begin(self)
         if run.is_resumed:

@@ -59,7 +59,7 @@ class Leaving:
 class RunIterator(Iterator[T]):
     """Gives each `for` statement its own generator, which closes even if a variable keeps this."""
 
-    def __init__(self, items: Generator[T, None, None], leaving: Leaving) -> None:
+    def __init__(self, items: Generator[T], leaving: Leaving) -> None:
         self.close = items.close
         self._items = items
         self._leaving = leaving

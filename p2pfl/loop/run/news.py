@@ -6,7 +6,7 @@ import logging
 import math
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 
 from p2pfl.errors import RunError
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
@@ -20,7 +20,7 @@ from p2pfl.updates.run import PlannedRun
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Condition: TypeAlias = Callable[[], object]
+type Condition = Callable[[], object]
 
 
 class News:

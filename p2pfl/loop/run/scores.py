@@ -43,7 +43,7 @@ def number_of(name: str, value: Any, call: str = "mean") -> float:
         number = value.item() if hasattr(value, "item") else value
         if not isinstance(number, str | bytes):
             return float(number)
-    except (TypeError, ValueError, RuntimeError, OverflowError):
+    except TypeError, ValueError, RuntimeError, OverflowError:
         pass
     raise ConfigError(f"swarm.{call}: {name} is {brief_repr(value)}, expected one number")
 

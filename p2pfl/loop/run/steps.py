@@ -54,7 +54,7 @@ class Steps:
         self._accumulations = 0
         self._idle = 0  # those since the script's latest step
 
-    def __iter__(self) -> Generator[int, None, None]:
+    def __iter__(self) -> Generator[int]:
         counter, marks = self._counter, self._marks
         counter.begin(self)
         step = self._first()

@@ -90,7 +90,7 @@ class Scheduler:
         """The rates that it has set last; empty if it does not tell."""
         try:
             return [float(rate) for rate in self._inner.get_last_lr()]
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             return []
 
     def check(self) -> None:

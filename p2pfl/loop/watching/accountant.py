@@ -49,7 +49,7 @@ class Accountant:
         try:
             names = inspect.getclosurevars(self._optimizer.step_hook).nonlocals
             owner, rate = names["self"], float(names["sample_rate"])
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             return None
         return (owner, rate) if hasattr(owner, "get_epsilon") else None
 

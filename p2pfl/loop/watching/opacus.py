@@ -54,7 +54,8 @@ class OpacusConfig(DeviceConfig):
                 "join: Opacus adds the noise and does the accounting, so privacy takes only "
                 '"test": "public"; leave out the rest, or Opacus'
             )
-        values = dict(config) | {"privacy": PrivacyConfig().model_copy(update=privacy)}
+        values = dict(config)
+        values["privacy"] = PrivacyConfig().model_copy(update=privacy)
         return cls.model_construct(config.model_fields_set, **values)
 
 

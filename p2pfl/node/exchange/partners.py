@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import accumulate
-from typing import TypeAlias
 
 import numpy as np
 
@@ -67,7 +66,7 @@ class Choice:
         return (self._rpc.recorder.last_mixes or {}).get(peer, (-math.inf, math.inf))
 
 
-Choose: TypeAlias = Callable[[Choice], str | None]
+type Choose = Callable[[Choice], str | None]
 RULES = Registry[Choose]("partner rule")
 
 

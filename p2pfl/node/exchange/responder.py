@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, get_args
+from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
@@ -82,7 +82,7 @@ class Handler(Protocol):
         """Return the reply, and the work that takes in the payload if there is one."""
 
 
-Handlers: TypeAlias = dict[type[Body], Handler]
+type Handlers = dict[type[Body], Handler]
 
 
 @dataclass(kw_only=True)

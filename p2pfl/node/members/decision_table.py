@@ -7,15 +7,12 @@ that ends the decision wins. So nodes that have heard the same entries agree, in
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from p2pfl.core.results.node_state import Denial, Retirement
 from p2pfl.core.wire.messages import AGE_MAX
 
 KEPT_MAX = 256
 """Entries in one table. All are saved with each checkpoint, and any member can add some."""
-
-Decision = TypeVar("Decision", Retirement, Denial)
 
 
 def is_in_force(decision: Retirement | Denial | None) -> bool:
@@ -25,7 +22,9 @@ def is_in_force(decision: Retirement | Denial | None) -> bool:
     return not (decision.is_lifted if isinstance(decision, Denial) else decision.has_returned)
 
 
-def merge(table: dict[str, Decision], new: Decision) -> list[Decision]:
+def merge[Decision: (Retirement, Denial)](
+    table: dict[str, Decision], new: Decision
+) -> list[Decision]:
     """Enter a decision unless the table has a later one; return the entries that it displaces.
 
     A full table drops its oldest ended entry, or else its oldest. That may be the new one.
@@ -42,7 +41,9 @@ def merge(table: dict[str, Decision], new: Decision) -> list[Decision]:
     return [table.pop(dropped.node)]
 
 
-def next_version(table: Mapping[str, Decision], member: str, today: float) -> int:
+def next_version[Decision: (Retirement, Denial)](
+    table: Mapping[str, Decision], member: str, today: float
+) -> int:
     """Return the version of a decision that is taken now, at `today` in Unix seconds."""
     version = int(today)  # this node may have missed earlier versions
     if member in table:

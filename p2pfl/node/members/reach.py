@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeAlias
 
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.members.owner import Owner
 
 _SPREAD_S, _POLL_S = 10.0, 0.1
 
-Reach: TypeAlias = dict[str, list[str]]
+type Reach = dict[str, list[str]]
 """The names of the present members. The "told" have the decision, and the "pending" not yet. The
 "unable" are in another mode, or are reached only through a node that is. "indirect" ones
 cannot be asked from here."""

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import blake2b
-from typing import Generic
 
 from p2pfl.core.limits import put_bounded
+from p2pfl.core.results.node_state import Denial, Retirement
 from p2pfl.core.results.seal import pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
-from p2pfl.node.members.decision_table import Decision, is_in_force, merge
+from p2pfl.node.members.decision_table import is_in_force, merge
 from p2pfl.node.members.owner import Owner
 from p2pfl.node.members.reach import Reach, reach
 
@@ -25,7 +25,7 @@ TOLD_MAX = 8
 DIGEST_BYTES = 8
 
 
-class Spreading(Generic[Decision]):
+class Spreading[Decision: (Retirement, Denial)]:
     """The gossip of one table. Only `enter` may change the table.
 
     Args:

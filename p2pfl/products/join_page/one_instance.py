@@ -44,7 +44,7 @@ class Instance:
                 stack.callback(self._file().unlink, missing_ok=True)
             except Timeout:
                 is_first = False
-            except (OSError, StateError):
+            except OSError, StateError:
                 pass
             yield is_first
 
@@ -67,7 +67,7 @@ class Instance:
                 client.post(f"{url}once", headers=headers, raise_for_status=True) as answer,
             ):
                 return url, str((await answer.json())["url"])
-        except (OSError, ValueError, aiohttp.ClientError):
+        except OSError, ValueError, aiohttp.ClientError:
             raise StateError(
                 "another `p2pfl join` is just starting or closing; try again"
             ) from None

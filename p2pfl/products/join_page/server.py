@@ -25,7 +25,7 @@ from http import HTTPStatus
 from importlib.resources import files
 from itertools import count
 from pathlib import Path
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal
 
 from aiohttp import hdrs, web
 from pydantic import BaseModel, ValidationError
@@ -42,8 +42,7 @@ from p2pfl.products.join_page.uploads import Upload, name_of, receive_table
 from p2pfl.products.roster.questions_folder import Command
 from p2pfl.support.text import json_text
 
-Action: TypeAlias = Callable[[web.Request], Awaitable[Mapping[str, Any] | None]]
-M = TypeVar("M", bound=BaseModel)
+type Action = Callable[[web.Request], Awaitable[Mapping[str, Any] | None]]
 
 _SHARED_ASSETS = ("page.css", "icon.svg", "dom.js", "theme.js")
 
@@ -317,7 +316,7 @@ async def _asset(request: web.Request) -> web.StreamResponse:
     return dashboard.asset(request, request.match_info.get("name", dashboard.INDEX), _assets())
 
 
-async def _sent(request: web.Request, kind: type[M]) -> M:
+async def _sent[M: BaseModel](request: web.Request, kind: type[M]) -> M:
     try:
         return kind.model_validate_json(await request.read())
     except ValidationError:

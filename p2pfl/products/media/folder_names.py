@@ -8,9 +8,9 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Collection
-from typing import Literal, TypeAlias
+from typing import Literal
 
-Split: TypeAlias = Literal["train", "held_out"]
+type Split = Literal["train", "held_out"]
 
 _SPLIT = re.compile(
     r"(.*?)(?:(training|train)|validation|valid|val|testing|test)(.*)", re.IGNORECASE

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from p2pfl.errors import ConfigError
 from p2pfl.products.media import folder_names as names
@@ -30,7 +30,7 @@ _FEW_FILES = 10
 _MANY_FOLDERS = 5
 """So many folders may be patients, if they mostly have few files or are written like names."""
 
-_Folders: TypeAlias = tuple[str, ...]
+type _Folders = tuple[str, ...]
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -74,7 +74,7 @@ def _folder_of_copies() -> Path:
 def _copies() -> list[Path]:
     try:
         return sorted(_folder_of_copies().glob("*.ledger"))
-    except (OSError, StateError):  # `_copy_of` warns of it
+    except OSError, StateError:  # `_copy_of` warns of it
         return []
 
 
@@ -84,7 +84,7 @@ def _copy_of(node: str) -> Path | None:
         folder = _folder_of_copies()
         for one in (folder.parent, folder):
             one.mkdir(mode=0o700, parents=True, exist_ok=True)
-    except (OSError, StateError):
+    except OSError, StateError:
         log.warning(
             "this user has no writable home, so only this state directory remembers which roster "
             "has summed its rows"

@@ -17,7 +17,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from errno import EBADF
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 from pydantic import BaseModel, ValidationError
@@ -37,8 +37,6 @@ ROLL_CALL = "roll-call"
 _STATUS = "status.json"
 _REQUESTS = "requests"
 _POLL_S = 0.05
-
-M = TypeVar("M", bound=BaseModel)
 
 
 class Status(BaseModel):
@@ -249,10 +247,10 @@ def _write(path: Path, data: bytes) -> None:
         file.write(data)
 
 
-def _parsed(kind: type[M], path: Path) -> M | None:
+def _parsed[M: BaseModel](kind: type[M], path: Path) -> M | None:
     try:
         return kind.model_validate_json(read_bounded(path))
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return None
 
 

@@ -85,11 +85,11 @@ def read_approval(state_dir: Path, *, warns: bool = False) -> Approval | None:
     file = state_dir / STUDY_FOLDER / APPROVAL
     try:
         return _parsed(json.loads(read_bounded(file)), file if warns else None)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except OSError as error:
         raise StateError(f"{file} cannot be read: {error.strerror}") from None
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise StateError(
             f"{file} is damaged, or from a newer p2pfl; upgrade, or delete it and approve again"
         ) from None
@@ -124,7 +124,7 @@ def approved_study(state_dir: Path) -> Study | None:
     """Return the study that was last approved in a state directory, if that can be read."""
     try:
         return parse_study(read_bounded(state_dir / STUDY_FOLDER / STUDY_FILE).decode())
-    except (OSError, UnicodeDecodeError, ConfigError):
+    except OSError, UnicodeDecodeError, ConfigError:
         return None
 
 

@@ -41,5 +41,5 @@ def keep_key(study: Study, key: SwarmKey) -> None:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with atomic_write(path, private=True) as file:
             file.write(f"{key.text}\n".encode())
-    except (OSError, StateError):
+    except OSError, StateError:
         log.warning("the key cannot be kept for further invitations; give all sites this one")

@@ -39,7 +39,7 @@ def foreseen_faults(code: str, data_name: str | None, data: Path | None) -> Iter
     """
     try:
         program = ast.parse(code)
-    except (SyntaxError, ValueError, RecursionError):
+    except SyntaxError, ValueError, RecursionError:
         program = ast.parse("")
         yield "The program is not valid in this computer's version of Python."
     modules = _imported(program.body)  # a nested import may be optional

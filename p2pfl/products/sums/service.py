@@ -275,7 +275,7 @@ def _checked(name: str, array: ArrayLike) -> Values:
         raise SumError(f"a sum needs a name of 1 to {calls.NAME_MAX} characters")
     try:
         given = np.asarray(array)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         given = np.asarray(None)
     if given.dtype.kind not in "biuf":
         raise SumError(

@@ -41,7 +41,7 @@ def _shared_seal(name: str, fields: Any) -> Seal:
     """Parse a seal only once, although the statement of every member holds it."""
     try:
         key = blake3(msgpack.packb(fields)).digest()
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise WireError(f"{name} is nested too deeply") from None
     if (seal := _SEALS.get(key)) is None:
         seal = _SEALS[key] = _parse_seal(name, fields)

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,7 +26,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.scenario.engine.traces import read_changes, read_step_times
 from p2pfl.scenario.spec import Churn, Compute, Scenario, Who, count_of, resolve_names
 
-Intervals: TypeAlias = Iterable[tuple[float, float]]
+type Intervals = Iterable[tuple[float, float]]
 """Sorted (begin, end) intervals in which a node is offline; the last end may be infinite."""
 
 

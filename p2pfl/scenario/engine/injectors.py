@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeAlias
 
 from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.engine.starving import Starving
 from p2pfl.scenario.spec import FAULTS, FaultEvent, FaultKind
 
-Injector: TypeAlias = Callable[..., Undo]
+type Injector = Callable[..., Undo]
 INJECTORS: dict[str, Injector] = {}
 
 

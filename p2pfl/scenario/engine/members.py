@@ -6,14 +6,14 @@ It is read from the node's last status, which both engines have, and from its co
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pfl.scenario.engine.observe import Recorder
 from p2pfl.scenario.engine.program import Reports
 from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import Floats, Member
 
-Status: TypeAlias = Mapping[str, Any]
+type Status = Mapping[str, Any]
 
 _STUCK_S = 10.0
 """By then a node has met the others, and has said how their models differ."""

@@ -18,7 +18,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -40,8 +40,6 @@ from p2pfl.ports import MODEL, State, with_prefix
 from p2pfl.scenario.replay import EventLog
 from p2pfl.scenario.trace import STALENESS_EDGES, Floats
 from p2pfl.storage.journal import TABLES, read
-
-E = TypeVar("E", bound=Event)
 
 _WALL_MAX = 2.5e11  # in the year 9892; `datetime` ends soon after
 LINKS_MAX, _LINKED_MAX = 4000, 1000
@@ -180,7 +178,7 @@ class Recorder:
 
     def exchanges(self) -> Floats:
         """See `Trace`."""
-        rows = np.array(self._exchanges).reshape(-1, 3)
+        rows: Floats = np.array(self._exchanges).reshape(-1, 3)
         return rows[np.argsort(rows[:, 0], kind="stable")]
 
     def cycle_ends(self) -> Floats:
@@ -269,7 +267,7 @@ def topology_links(
 # --- journals of real nodes ---------------------------------------------------------------------
 
 
-def journal_entries(journal: Path, kind: type[E]) -> Iterator[tuple[int, float, E]]:
+def journal_entries[E: Event](journal: Path, kind: type[E]) -> Iterator[tuple[int, float, E]]:
     """Yield (row id, Unix time, event) for a journal's events of one kind, in written order.
 
     Raises:

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import fields, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
@@ -36,7 +36,7 @@ SETTLE_PATIENCE_S = 60.0
 
 _FIRST_SAMPLE_S = 0.02
 
-Show: TypeAlias = Callable[[Progress], None]
+type Show = Callable[[Progress], None]
 
 
 def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:

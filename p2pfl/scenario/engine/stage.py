@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from p2pfl.core.topology import Rule
 from p2pfl.scenario.engine.members import Status
@@ -17,7 +17,7 @@ from p2pfl.scenario.engine.program import Reports
 from p2pfl.scenario.spec import FaultEvent, NodeLink
 from p2pfl.sim.faults import Link
 
-Undo: TypeAlias = Callable[[], object]
+type Undo = Callable[[], object]
 
 
 class Stage(Protocol):

@@ -10,7 +10,7 @@ import logging
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 CHANGES_MAX = 2**24
 """Lines of a trace, where a range counts once for each of its nodes."""
 
-Floats: TypeAlias = NDArray[np.float64]
+Floats = NDArray[np.float64]
 
 _NODES = re.compile(r"n?(\d+)(?:[.,]0)?(?: ?[-–] ?n?(\d+))?\.?")
 _UNIX_S, _UNIX_MS = 1e9, 1e11

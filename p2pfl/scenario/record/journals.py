@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, TypeVar
 
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Outcome, Started, Stopped
 from p2pfl.errors import ConfigError
@@ -24,7 +24,7 @@ from p2pfl.support.text import printable
 from p2pfl.support.units import count_text
 
 E = TypeVar("E", bound=Event)
-Timed: TypeAlias = tuple[float, Event]
+type Timed = tuple[float, Event]
 
 SILENT_S = 3.0
 SILENT_CYCLES = 10

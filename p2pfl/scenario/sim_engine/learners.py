@@ -249,7 +249,7 @@ class Learners:
         if self._growing is not None:
             self._growing.follow_test_data()
         if self._trainer is None or self._personal:
-            found = list(map(self.evaluate, nodes, models))
+            found = list(map(self.evaluate, nodes, models, strict=False))
         else:
             found = self._trainer.evaluate_all(models)
         self._faults.update(one.fault for one in found if one.fault)

@@ -9,7 +9,7 @@ A record is *recognised* if some basis holds more of it than any basis holds of 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,8 +22,6 @@ from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.private.inversion import Target
 from p2pfl.ports import Learner
-
-T = TypeVar("T")
 
 
 class Recognition(NamedTuple):
@@ -80,7 +78,7 @@ def _sent_bases(learner: Learner, shapes: Shapes, number: int) -> Iterator[Vecto
         yield _result(basis.decoded(shapes, codes))[number]
 
 
-def _result(work: Generator[None, None, T]) -> T:
+def _result[T](work: Generator[None, None, T]) -> T:
     try:
         while True:
             next(work)

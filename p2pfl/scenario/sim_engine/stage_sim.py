@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, c
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -52,8 +52,6 @@ from p2pfl.sim.world import World
 STEPWISE_NODES = 5
 """Up to so many nodes get the torch learner of a device. That rules batches out, without which
 eight nodes with a small model take four times as long."""
-
-T = TypeVar("T")
 
 
 def simulate(
@@ -116,7 +114,7 @@ def open_simulation(
     return Simulation(scenario, stage, log, show)
 
 
-def run_outside_loop(play: Callable[[], T]) -> T:
+def run_outside_loop[T](play: Callable[[], T]) -> T:
     """Call `play`, in a separate thread if an event loop is already running (a notebook)."""
     running = None
     with suppress(RuntimeError):

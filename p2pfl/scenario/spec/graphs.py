@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Topology: TypeAlias = str | os.PathLike[str] | Iterable[Any]
+type Topology = str | os.PathLike[str] | Iterable[Any]
 """A rule's name, a file, a networkx graph, a list of edges, or an adjacency matrix."""
 
 _EXPECTED = "expected a rule, a path, a networkx graph, a list of pairs or a square matrix"
@@ -64,7 +64,7 @@ def _graph_of(table: Any) -> nx.Graph:
             return nx.from_edgelist(rows)
         matrix = np.asarray_chkfinite(rows, np.float64)
         return nx.from_numpy_array(matrix, create_using=nx.DiGraph)
-    except (TypeError, ValueError, nx.NetworkXError):
+    except TypeError, ValueError, nx.NetworkXError:
         raise ValueError(_EXPECTED) from None
 
 

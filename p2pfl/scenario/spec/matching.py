@@ -9,15 +9,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from itertools import cycle
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from p2pfl.scenario.spec.selectors import NameIndex, is_reserved, names, spelling_key, unpadded
 from p2pfl.support.units import list_text
 
-K = TypeVar("K")
 
-
-class Match(NamedTuple, Generic[K]):
+class Match[K](NamedTuple):
     """The indices of nodes, and a note for the user if there was a doubt."""
 
     nodes: Mapping[K, int]

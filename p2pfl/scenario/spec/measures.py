@@ -80,7 +80,7 @@ class Bound(Table):
         match = re.fullmatch(r"\s*(>=|<=|>|<)\s*([-+0-9.eE_]+)\s*", str(text))
         try:
             return {"sign": match[1], "value": float(match[2])}  # type: ignore[index]
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise ValueError(f'is {text!r}, expected a bound such as ">= 0.95"') from None
 
     @model_serializer

@@ -6,7 +6,7 @@ import difflib
 import re
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Annotated, Any, TypeAlias, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from pydantic import (
     BeforeValidator,
@@ -40,7 +40,7 @@ def _check_selector(who: Any) -> Any:
     raise ValueError("expected a share (0.3), a number (3), or names and ranges (['n1', 'n5-n8'])")
 
 
-Who: TypeAlias = Annotated[int | float | tuple[str, ...], BeforeValidator(_check_selector)]
+Who = Annotated[int | float | tuple[str, ...], BeforeValidator(_check_selector)]
 
 
 def _check_names(who: Any) -> Any:
@@ -49,7 +49,7 @@ def _check_names(who: Any) -> Any:
     return () if who in ([], ()) else _check_selector(who)
 
 
-Names: TypeAlias = Annotated[tuple[str, ...], BeforeValidator(_check_names)]
+Names = Annotated[tuple[str, ...], BeforeValidator(_check_names)]
 
 
 def is_reserved(text: str) -> bool:
@@ -178,7 +178,7 @@ class ByName(dict[str, T]):
 
     def get(self, name: str, default: Any = None) -> Any:
         """A node's value, or the default."""
-        return self[name] if name in self else default  # noqa: SIM401
+        return self[name] if name in self else default
 
 
 def names(nodes: int) -> tuple[str, ...]:

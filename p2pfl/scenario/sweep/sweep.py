@@ -317,7 +317,7 @@ def read_summaries(path: Path, runs: Iterable[Run]) -> dict[str, Summary]:
 def _read_summary(path: Path) -> Summary | None:
     try:
         summary = json.loads(read_bounded(path))
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return None
     if not isinstance(summary, dict):
         return None
@@ -398,7 +398,7 @@ def read_runs_of_0_1(folder: Path, runs: Iterable[Run]) -> dict[str, Summary]:
     try:
         if not has_same_files(json.loads(read_bounded(folder / INDEX_OF_0_1))):
             return {}
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return {}
     defaults = defaults_of_0_1()
     finished: dict[tuple[str, int], Summary] = {}

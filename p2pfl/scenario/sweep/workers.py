@@ -22,7 +22,7 @@ from contextlib import AbstractContextManager, chdir, contextmanager, suppress
 from copy import deepcopy
 from multiprocessing import resource_tracker
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import p2pfl
 from p2pfl.errors import ConfigError, NetworkError
@@ -35,7 +35,7 @@ from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep.inputs import watcher
 from p2pfl.support.system import interrupts_held
 
-Summary: TypeAlias = Mapping[str, Any]
+type Summary = Mapping[str, Any]
 """A run's result, as `output.tables.summary` returns it: figures, ok, wall_s, event_hash, ..."""
 
 _CONNECTING_S = 5.0

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from itertools import chain, compress, count, islice
-from typing import Any, Protocol, TypeAlias, overload
+from typing import Any, Protocol, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -84,7 +84,7 @@ class JoinedPiece:
             return None  # Python alone takes 1_0 for a number
         cells = self.joined.replace(mark, ".").split(BREAK)
         nans = dict.fromkeys(blanks, "nan")
-        texts = map(nans.get, cells, cells) if nans else cells
+        texts = map(nans.get, cells, cells, strict=False) if nans else cells
         try:
             return np.fromiter(map(float, texts), np.float64, self.count)
         except ValueError:
@@ -237,7 +237,7 @@ class NumberColumn(Sequence[str]):
         return _number_text(self.values[row])
 
 
-RawColumn: TypeAlias = TextColumn | NumberColumn
+type RawColumn = TextColumn | NumberColumn
 
 
 def cell_text(value: object) -> str:

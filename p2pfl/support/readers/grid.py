@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from statistics import median_high
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +21,7 @@ from p2pfl.errors import ConfigError
 from p2pfl.support.readers.columns import JoinedPiece, Piece, RawColumn, TextColumn
 from p2pfl.support.readers.numbers import parse_number
 
-Row: TypeAlias = Sequence[str]
+type Row = Sequence[str]
 
 HEAD_ROWS = 100
 """The header is one of the first so many rows."""

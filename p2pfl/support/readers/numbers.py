@@ -11,14 +11,14 @@ import re
 import unicodedata
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.support.readers.columns import BREAK, EXACT, JoinedPiece, NumberColumn, Piece, RawColumn
 
-Mark: TypeAlias = Literal[".", ","]
+type Mark = Literal[".", ","]
 
 LARGEST = 1e100
 """Sums of squares of larger numbers could overflow."""
@@ -205,7 +205,8 @@ class _PieceParser:
         values = self._at_once(JoinedPiece.of(cells))
         if values is None:
             values = np.array([math.nan if cell == "nan" else self._value(cell) for cell in cells])
-        return values.take(codes)
+        numbers: NDArray[np.float64] = values.take(codes)
+        return numbers
 
     def _at_once(self, piece: Piece) -> NDArray[np.float64] | None:
         group = _OTHER[self._mark]

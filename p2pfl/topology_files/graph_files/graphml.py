@@ -47,5 +47,5 @@ def _count_vertices(xml: bytes, count: VertexCount) -> None:
         parser.Parse(xml, True)
     except ConfigError:
         raise
-    except (expat.ExpatError, LookupError, ValueError):
+    except expat.ExpatError, LookupError, ValueError:
         return  # networkx meets the same fault, and names it

@@ -223,7 +223,7 @@ def _split_with_header(table: str) -> Rows:
     """Such a table may have titles and any columns, so it needs the reader of tables."""
     grid = read_csv(BytesIO(table.encode()), _EXPECTED)
     cells = ([plain(cell) for cell in row] for row in zip(*grid.columns, strict=True))
-    body = map(Row, grid.row_numbers.tolist(), cells)
+    body = map(Row, grid.row_numbers.tolist(), cells, strict=False)
     return Rows([name_key(name) for name in grid.header], body, has_separator=True)
 
 

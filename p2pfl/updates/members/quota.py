@@ -71,7 +71,7 @@ def _load(node: Components) -> Charged | None:
             "quota.json in the state directory cannot be read: no permission; run as the user who "
             "owns it, or change its owner"
         ) from None
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         raise StateError(
             "quota.json in the state directory cannot be read, so it is unknown how many steps "
             "this member has left; if you delete it, steps that a crash has lost are taken again"

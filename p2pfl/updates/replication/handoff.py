@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from p2pfl.core.parameters import Vector
 from p2pfl.updates.replication.inbox import Inbox
@@ -69,7 +69,7 @@ class OwnStatistics(NamedTuple):
     shares: dict[str, float]
 
 
-ToNode: TypeAlias = Draft | Note | Cycle | ForGuests | OwnStatistics | Remedies
+type ToNode = Draft | Note | Cycle | ForGuests | OwnStatistics | Remedies
 
 
 @dataclass(kw_only=True, slots=True)

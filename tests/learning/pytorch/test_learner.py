@@ -170,7 +170,6 @@ RECIPES = [{"optimizer": one} for one in (None, "adamw", *OPTIMIZERS.values())] 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("recipe", RECIPES)
-@pytest.mark.filterwarnings("ignore:The epoch parameter in")  # the SequentialLR of torch 2.6
 def test_a_restart_continues_bit_for_bit(recipe, tmp_path):
     first, second = (learner(normalised, shared=body, seed=seed, **recipe) for seed in (1, 2))
     weights = first.initial() + delta(first, 4)

@@ -29,7 +29,7 @@ UPDATE = Update(bytes(32), 1, 5, 1.0, sets_pace=True)
     ("steps", "rounds"), [((60, 40), 12), ((60, 3), 3), ((200, 200), 20), ((200, 200, 200), 40)]
 )
 def test_every_member_has_a_step_in_every_round_and_takes_all_its_steps(steps, rounds):
-    assert make_plan([*map(note, (A, B, C), steps)]).rounds == rounds
+    assert make_plan([*map(note, (A, B, C), steps, strict=False)]).rounds == rounds
     for left in steps:
         taken = []
         for rounds_left in range(rounds, 0, -1):

@@ -338,7 +338,7 @@ async def test_three_programs_without_a_table_sum_their_arrays(clinics):
     chain = [asyncio.get_running_loop().create_future() for _ in range(4)]
     chain[0].set_result([])
     async with asyncio.timeout(90):
-        totals = await asyncio.gather(*map(program, NAMES, chain, chain[1:]))
+        totals = await asyncio.gather(*map(program, NAMES, chain, chain[1:], strict=False))
     assert [total.tolist() for total in totals] == [[[14, 1.5]]] * 3
 
 

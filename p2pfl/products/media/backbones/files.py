@@ -191,7 +191,7 @@ class ModelFiles:
         data = read_user_file(self.folder / name, "the backbone's file")
         try:
             found = json.loads(data)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             found = None
         if not isinstance(found, dict):
             raise ConfigError(f"{self.folder / name} is no JSON object; copy it again")

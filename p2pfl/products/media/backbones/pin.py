@@ -7,11 +7,11 @@ import json
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from p2pfl.errors import ConfigError
 
-Kind: TypeAlias = Literal["image", "text"]
+Kind = Literal["image", "text"]
 
 WIDTH_MAX = 4096
 NAME_MAX = 100

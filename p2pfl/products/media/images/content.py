@@ -85,7 +85,7 @@ def is_dicom(head: bytes) -> bool:
 def _file_errors() -> Iterator[None]:
     try:
         yield
-    except (FileNotFoundError, ValueError):  # the latter: a name that no file can have
+    except FileNotFoundError, ValueError:  # the latter: a name that no file can have
         raise BrokenImageError("does not exist") from None
     except OSError as error:
         raise BrokenImageError(f"cannot be read ({error.strerror})") from None

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeAlias
 
 from p2pfl.errors import ConfigError
 from p2pfl.products.media.backbones.pin import Kind
@@ -22,7 +21,7 @@ from p2pfl.products.media.layout import Hints, Layout, read_layout
 from p2pfl.support.files import open_nonblocking
 from p2pfl.support.text import nfc, printable
 
-_Parts: TypeAlias = tuple[str, ...]
+type _Parts = tuple[str, ...]
 
 _ENDINGS = (
     *(".jpg", ".jpeg", ".jpe", ".jfif", ".png", ".tif", ".tiff", ".bmp", ".gif", ".webp", ".avif"),

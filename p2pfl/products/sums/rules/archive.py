@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import re
 from hashlib import sha256
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol
 
 import msgpack
 from pydantic import BaseModel, ConfigDict
@@ -26,8 +26,6 @@ FORMAT = 1
 _CHECKSUM_BYTES = 32
 _RECORD = re.compile(r"([0-9]+)\.question")
 _TOTAL = re.compile(r"([0-9]+)\.[0-9]+\.total")
-
-M = TypeVar("M", bound=BaseModel)
 
 
 class Files(Protocol):
@@ -182,7 +180,7 @@ def unpack(data: bytes, name: str) -> Any:
     return content
 
 
-def model_of(kind: type[M], content: object, name: str) -> M:
+def model_of[M: BaseModel](kind: type[M], content: object, name: str) -> M:
     """The model in the content of a file.
 
     Raises:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -17,11 +17,9 @@ from p2pfl.products.sums.rules.protocol import SECRET_BYTES, Party, decode, publ
 from p2pfl.products.sums.rules.question import Program, Result, Roster, Summing, Values
 from p2pfl.products.sums.rules.session import Session
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True)
-class Outcome(Generic[T]):
+class Outcome[T]:
     """The end of a run.
 
     Attributes:
@@ -50,7 +48,7 @@ def parties(count: int, colluding: int = 1, seed: int = 0) -> tuple[Roster, dict
     return roster, {site: Party(site, roster, b"", secrets[site], keys) for site in names}
 
 
-def run(programs: Sequence[Summing[T]], colluding: int = 1, seed: int = 0) -> Outcome[T]:
+def run[T](programs: Sequence[Summing[T]], colluding: int = 1, seed: int = 0) -> Outcome[T]:
     """Run the programs to their end.
 
     Raises:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 from functools import partial
-from typing import Annotated, Literal, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Literal, NamedTuple
 
 import msgpack
 from pydantic import Field, TypeAdapter
@@ -24,8 +24,6 @@ from p2pfl.errors import SumError, WireError
 from p2pfl.products.sums.rules.protocol import digest
 from p2pfl.products.sums.rules.question import Question, Roster
 
-T = TypeVar("T")
-
 FORMAT = 1
 
 OPEN_MAX = 16
@@ -34,10 +32,10 @@ ARGUMENTS_BYTES_MAX = 32_000
 ANSWERS_BYTES_MAX = 490_000
 """Of one document: the largest answer fits, and a node has room for those of 32 sites."""
 
-Kind: TypeAlias = Literal["consents", "done", "left", "followed"]
+Kind = Literal["consents", "done", "left", "followed"]
 """`done`: its program has ended. `left`: it declined, or cannot go on. `followed`: another left."""
-_Word: TypeAlias = Annotated[str, Field(max_length=64)]
-_Digest: TypeAlias = Annotated[bytes, Field(max_length=32)]
+_Word = Annotated[str, Field(max_length=64)]
+_Digest = Annotated[bytes, Field(max_length=32)]
 
 
 class Request(NamedTuple):
@@ -71,7 +69,7 @@ class Request(NamedTuple):
         """
         try:
             arguments = json.loads(self.arguments)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             arguments = None
         if not isinstance(arguments, dict):
             raise SumError("its arguments cannot be read")
@@ -114,13 +112,13 @@ class Answer(NamedTuple):
     sealed: bytes
 
 
-def parse_document(adapter: TypeAdapter[T], data: bytes) -> T:
+def parse_document[T](adapter: TypeAdapter[T], data: bytes) -> T:
     """Return the fields of a document of sums, or raise `WireError`."""
     try:
         form, fields = msgpack.unpackb(data, use_list=False)
         if form == FORMAT:
             return adapter.validate_python(fields, strict=True)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         raise WireError("it is damaged") from None
     raise WireError("it is of another format")
 

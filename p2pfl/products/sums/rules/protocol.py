@@ -143,7 +143,7 @@ class Party:
                 wrap_key = self._key(self._shared[site], "wrap", site, self._me)
                 seal_key = _decrypt(wrap_key, _WRAP_NONCE, answer[start : start + _WRAP_BYTES])
             return np.frombuffer(_decrypt(seal_key, nonce, sealed), _WORD)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise SumError(
                 f"the answer of {self._roster.names[site]} does not open: it is damaged, belongs "
                 "to another sum, or that site was shown other keys or totals than this one"
@@ -191,7 +191,8 @@ def encode(values: Values) -> NDArray[np.uint64]:
 
 def decode(total: bytes) -> Values:
     """(d,) the values of a total."""
-    return np.frombuffer(total, "<i8") * UNIT
+    values: Values = np.frombuffer(total, "<i8") * UNIT
+    return values
 
 
 def digest(*fields: object) -> bytes:

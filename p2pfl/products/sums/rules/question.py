@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,8 +32,7 @@ EDITION = 2
 EDITION_OF_0_17 = 1
 """Its guards on totals count rows, where later ones count people."""
 
-Values: TypeAlias = NDArray[np.float64]
-T = TypeVar("T")
+type Values = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,9 +111,9 @@ class Result:
     values: Mapping[str, Any]
 
 
-Summing: TypeAlias = Generator[Values | Noised, Values, T]
+type Summing[T] = Generator[Values | Noised, Values, T]
 """Yields (d,) vectors, is sent their totals, and returns a `T`; it may raise `SumError`."""
-Program: TypeAlias = Summing[Result]
+type Program = Summing[Result]
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,5 +157,5 @@ class Plan:
         return Counter(self.releases) + Counter(self.releases_apart)
 
 
-Planner: TypeAlias = Callable[[Question], Plan]
+type Planner = Callable[[Question], Plan]
 """Raises `SumError` for a question that this site cannot answer."""

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from functools import partial
 from statistics import fmean
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,7 @@ from p2pfl.report.estimates import Verdict, verdict_of
 from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
 from p2pfl.support.units import figure
 
-Predictions: TypeAlias = NDArray[np.float64]
+type Predictions = NDArray[np.float64]
 """(n, classes) probabilities, or (n,) a quantity."""
 
 _Z = 2.0

@@ -102,7 +102,7 @@ class DriftWatch:
             self._baseline = _Baseline.unpack(packed)
         except FileNotFoundError:
             return None
-        except (OSError, ValueError, TypeError, msgpack.UnpackException, WireError):
+        except OSError, ValueError, TypeError, msgpack.UnpackException, WireError:
             log.warning("%s cannot be read; drift is measured from the present rows", self._path)
         return self._baseline
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -13,12 +13,12 @@ PROFILE_CLASSES_MAX = 12
 PROFILE_TERMS_MAX = 32
 DRIFTS_MAX = 16
 
-Share: TypeAlias = Annotated[float, Field(ge=0, le=1)]
-Size: TypeAlias = Annotated[Number, Field(ge=0)]
-Correlations: TypeAlias = Annotated[
+Share = Annotated[float, Field(ge=0, le=1)]
+Size = Annotated[Number, Field(ge=0)]
+Correlations = Annotated[
     dict[Text, Annotated[float, Field(ge=-1, le=1)]], Field(max_length=PROFILE_TERMS_MAX)
 ]
-Profile: TypeAlias = Annotated[dict[Text, Correlations], Field(max_length=PROFILE_CLASSES_MAX)]
+Profile = Annotated[dict[Text, Correlations], Field(max_length=PROFILE_CLASSES_MAX)]
 """Class, or "" for a quantity -> column, or `column=level` -> its correlation with that."""
 
 

@@ -85,7 +85,8 @@ def label_profile(examples: Examples, classes: Sequence[str]) -> Profile:
     targets = examples.targets[rows]
     outcomes = {"": targets.astype(float)}
     if classes:
-        frequent = np.argsort(-np.bincount(targets), kind="stable")[:PROFILE_CLASSES_MAX]
+        counts = np.bincount(targets.astype(np.intp))
+        frequent = np.argsort(-counts, stable=True)[:PROFILE_CLASSES_MAX].tolist()
         outcomes = {level_key(classes[at])[:_NAME_MAX]: 1.0 * (targets == at) for at in frequent}
     found: Profile = {name: {} for name in outcomes}
     people = examples.table.people.take(rows)

@@ -124,7 +124,7 @@ def all_counts(spec: Spec, examples: Examples, rows: Rows) -> Sum:
 def _load(path: Path) -> _Stored | None:
     try:
         return _Stored.unpack(read_bounded(path))
-    except (OSError, WireError):
+    except OSError, WireError:
         return None
 
 

@@ -35,7 +35,7 @@ def load_own(state_dir: Path) -> Saved | None:
     """None if there is no such file or it cannot be read; a node finds it all again."""
     try:
         return Saved.model_validate_json(read_bounded(state_dir / OWN_FINDINGS))
-    except (OSError, ValidationError):
+    except OSError, ValidationError:
         return None
 
 

@@ -11,7 +11,7 @@ import re
 import unicodedata
 from collections.abc import Collection, Iterable
 from functools import lru_cache
-from typing import Literal, TypeAlias
+from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +19,7 @@ from numpy.typing import NDArray
 from p2pfl.support.readers.columns import BREAK, RawColumn
 from p2pfl.support.readers.numbers import parse_number
 
-Order: TypeAlias = Literal["dmy", "mdy", "ymd"]
+type Order = Literal["dmy", "mdy", "ymd"]
 
 ORDERS: dict[Order, str] = {"dmy": "day first", "mdy": "month first", "ymd": "year first"}
 
@@ -246,5 +246,5 @@ def _year(digits: str) -> int:
 def _days(year: int, month: int, day: int) -> float | None:
     try:
         return float(datetime.date(year, month, day).toordinal() - _EPOCH)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from p2pfl.config import TableConfig
 from p2pfl.products import media
 from p2pfl.products.media import Backbone, Embedder
 
-Medium: TypeAlias = Literal["image", "text"]
+Medium = Literal["image", "text"]
 
 
 class Embedders:

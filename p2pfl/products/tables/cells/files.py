@@ -15,13 +15,12 @@ from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
 
 from p2pfl.errors import ConfigError
 from p2pfl.products import media
 from p2pfl.support.text import nfc
 
-Locator: TypeAlias = Callable[[str], Path | bytes]
+type Locator = Callable[[str], Path | bytes]
 
 
 def within(folder: Path) -> Locator:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
 
-WordCounter: TypeAlias = Callable[[str], int]
+type WordCounter = Callable[[str], int]
 
 IDENTIFIER = "an identifier"
 FREE_TEXT = "free text"

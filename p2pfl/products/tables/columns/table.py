@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, ClassVar, Protocol, TypeAlias
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,7 +19,7 @@ from p2pfl.products.tables.columns.spellings import are_codes
 from p2pfl.products.tables.columns.spellings import level_key as level_key
 from p2pfl.support.readers.grid import name_key as name_key
 
-Kind: TypeAlias = str
+Kind = str
 """The name of a kind of column; see `p2pfl.products.tables.kinds`."""
 
 MISSING = -1
@@ -217,7 +217,7 @@ class Categories:
         return {key: spellings for key, spellings in found.items() if len(spellings) > 1}
 
 
-Scalars: TypeAlias = Numbers | Dates | Categories
+Scalars = Numbers | Dates | Categories
 """The columns that have one value in a row, by which rows can be sorted and grouped."""
 
 

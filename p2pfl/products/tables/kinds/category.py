@@ -239,7 +239,10 @@ class CategorySpec(ColumnSpec, Extended):
     def binned(self, column: Categories) -> NDArray[np.intp]:
         """See `ColumnSpec`."""
         spelled = column.spelled
-        return np.append(self.places(spelled.levels), self.bins - 1)[spelled.codes]
+        bins: NDArray[np.intp] = np.append(self.places(spelled.levels), self.bins - 1)[
+            spelled.codes
+        ]
+        return bins
 
     def summary_of(self, counts: Sequence[int]) -> CategorySummary:
         """See `ColumnSpec`."""

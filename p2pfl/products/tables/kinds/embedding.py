@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, ClassVar, Self, TypeAlias
+from typing import Annotated, Any, ClassVar, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -37,7 +37,7 @@ _VARIANCE_MIN = 0.01
 _NEARER_SHARE = 0.1
 """A spec is outdated if a new mean is nearer to a site's by so much of the variance."""
 
-Mean: TypeAlias = Annotated[
+Mean = Annotated[
     tuple[Annotated[float, Field(ge=-1, le=1)], ...], Field(max_length=media.WIDTH_MAX)
 ]
 

@@ -14,7 +14,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import pairwise
-from typing import Annotated, Any, Literal, NamedTuple, Self, TypeAlias
+from typing import Annotated, Any, Literal, NamedTuple, Self
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -53,7 +53,7 @@ _FAR = 10
 _FAR_SHARE = 0.01
 """No more of a column lies so many deviations from its mean (Chebyshev's inequality)."""
 
-Deviation: TypeAlias = Annotated[float, Field(ge=1e-100, le=1e101)]
+Deviation = Annotated[float, Field(ge=1e-100, le=1e101)]
 
 
 class Group(NamedTuple):

@@ -20,7 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import reduce
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, Self, TypeAlias
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Protocol, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -36,8 +36,8 @@ from p2pfl.products.tables.columns.table import Column, Table
 from p2pfl.support.records import Count, Record, StrictRecord, Text
 
 BUCKETS_MAX = 16_384
-Buckets: TypeAlias = Annotated[int, Bounds(ge=0, le=BUCKETS_MAX)]
-Sift: TypeAlias = Callable[[Table, str, Field, ReadOptions], Table]
+Buckets = Annotated[int, Bounds(ge=0, le=BUCKETS_MAX)]
+type Sift = Callable[[Table, str, Field, ReadOptions], Table]
 """(a table with a label, the key of one column, its cells, the options) -> the rows that stay."""
 
 _RIDGE = 1e-3

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,8 +22,8 @@ from pydantic import Field
 from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.support.records import CELL_ROWS, Number, Record
 
-_Floats: TypeAlias = NDArray[np.float64]
-_Size: TypeAlias = Annotated[Number, Field(ge=0)]
+type _Floats = NDArray[np.float64]
+_Size = Annotated[Number, Field(ge=0)]
 
 _PRIOR = 2.0
 """The precision of the prior on the factor's logarithm: a factor of 2 is one deviation from 1."""

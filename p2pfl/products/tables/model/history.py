@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,8 +23,8 @@ from p2pfl.products.tables.model import holdout
 from p2pfl.products.tables.model.split import Split
 from p2pfl.report.figures import UNSURE_SHARE_MAX
 
-Mask: TypeAlias = NDArray[np.bool_]
-Entries: TypeAlias = NDArray[Any]
+type Mask = NDArray[np.bool_]
+type Entries = NDArray[Any]
 
 ENTRY = np.dtype(
     [

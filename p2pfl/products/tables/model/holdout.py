@@ -76,7 +76,7 @@ def partial_hashes(table: Table) -> NDArray[np.uint32]:
 
 def shuffled(hashes: Hashes) -> NDArray[np.intp]:
     """An order of these rows that is the same for the same rows, and unlike it for any others."""
-    return np.argsort(_mix(hashes ^ hashes.sum()))
+    return np.argsort(_mix(np.bitwise_xor(hashes, hashes.sum(), dtype=np.uint64)))
 
 
 def group_hashes(groups: Groups, hashes: Hashes) -> Hashes:

@@ -117,10 +117,10 @@ def load_memory(state_dir: Path) -> RowMemory | None:
             return RowMemory(
                 history, Summary.unpack(summary) if summary else None, summarized, people
             )
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except StateError:
         raise
-    except (OSError, ValueError, LookupError, TypeError, EOFError, WireError, zipfile.BadZipFile):
+    except OSError, ValueError, LookupError, TypeError, EOFError, WireError, zipfile.BadZipFile:
         log.warning("%s is damaged, so it is not known which rows were trained on before", path)
         return None

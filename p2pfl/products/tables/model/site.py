@@ -10,7 +10,7 @@ from dataclasses import dataclass, fields, replace
 from functools import cached_property
 from pathlib import Path
 from threading import Thread
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -59,7 +59,7 @@ _CHANGES_UNREAD_MAX = 30
 """A file that is written to all the time is read without waiting for it to rest."""
 _CACHED_INPUTS_MAX = 1 << 24
 
-_Read: TypeAlias = tuple[Table, holdout.Hashes]
+type _Read = tuple[Table, holdout.Hashes]
 
 
 @dataclass(frozen=True, eq=False)

@@ -79,7 +79,7 @@ def _row(line: str, number: int) -> dict[str, str]:
             f"line {number} is no whole JSON object (see its character {error.pos + 1:,}); "
             f"{_ONE_A_LINE}"
         ) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError(f"line {number} is nested too deeply, or has too long a number") from None
 
 

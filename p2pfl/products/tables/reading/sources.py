@@ -70,7 +70,7 @@ def read_file(path: Path, expected: Expected, options: ReadOptions) -> Grid:
     try:
         with open_bounded(path, expected.bytes_max) as file:
             return _read(file, expected, options)
-    except (gzip.BadGzipFile, zipfile.BadZipFile, zlib.error, lzma.LZMAError, EOFError):
+    except gzip.BadGzipFile, zipfile.BadZipFile, zlib.error, lzma.LZMAError, EOFError:
         raise ConfigError("it is damaged or cut off; copy or save it again") from None
     except OSError as error:
         raise ConfigError(f"it cannot be read: {error.strerror or error}") from None

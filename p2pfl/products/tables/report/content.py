@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -41,7 +40,6 @@ from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
 
-Part = TypeVar("Part", Cell, Band)
 _Told = tuple[str, Subgroup]
 """A subgroup, and the name of its site."""
 
@@ -229,7 +227,7 @@ def _calibration(cells: Sequence[Cell]) -> tuple[Point, ...]:
     return tuple(points)
 
 
-def _merged(ascending: Sequence[Part]) -> list[list[Part]]:
+def _merged[Part: (Cell, Band)](ascending: Sequence[Part]) -> list[list[Part]]:
     """Neighbours, in a few parts of about equal rows."""
     total = sum(one.rows for one in ascending)
     count = min(max(total // _POINT_ROWS, 3), _POINTS)

@@ -166,7 +166,7 @@ class PredictionServer:
         try:
             async with asyncio.timeout(_BODY_TIMEOUT_S):
                 body = await request.read()
-        except (TimeoutError, ConnectionError, web.RequestPayloadError):
+        except TimeoutError, ConnectionError, web.RequestPayloadError:
             why = f"the whole body did not arrive within {_BODY_TIMEOUT_S:g} s"
             return _error(HTTPStatus.REQUEST_TIMEOUT, why, self._source.model)
         async with self._computing:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Mapping, Set
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal
 
 from pydantic import Field
 
@@ -38,7 +38,7 @@ UNKNOWN_SITE = "unknown"
 _SITES_MAX = 1024
 _SHOWN = 4
 
-_NodeId: TypeAlias = Annotated[str, Field(max_length=64)]
+_NodeId = Annotated[str, Field(max_length=64)]
 
 
 class Offer(Record):

@@ -8,11 +8,10 @@ slept through the denial would put the site back in, again and again.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TypeAlias
 
 from p2pfl.core.results.node_state import Denial
 
-Told: TypeAlias = tuple[tuple[str, int, bool], ...]
+Told = tuple[tuple[str, int, bool], ...]
 """The id, the version and `is_lifted` of each denial."""
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-from typing import TypeVar
 
 from p2pfl import product_loader
 from p2pfl.core.replication.documents import Document
@@ -16,7 +15,6 @@ from p2pfl.support.records import Record, Text
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 TASK_LABEL = "(the task's label)"
 """The label of a spec that only scales the inputs of a task file's own model."""
@@ -34,7 +32,7 @@ FINDINGS = declare(product_loader.FINDINGS, SiteName.unpack, tells_of_data=True)
 """This kind reads only the site's name. `analytics/sites.py` reads the whole document."""
 
 
-def reader_of(kind: DocumentKind[T]) -> Reader[T]:
+def reader_of[T](kind: DocumentKind[T]) -> Reader[T]:
     """Make a reader that warns of each document that it has to skip."""
     return Reader(kind, _warn)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any, ClassVar, Literal, TypeAlias
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field, model_validator
 
@@ -101,8 +101,8 @@ class NumberLabel(StrictRecord, Extended):
         return self
 
 
-_AnySpec: TypeAlias = Annotated[ColumnSpec, one_of(kind.spec for kind in KINDS.values())]
-LabelSpec: TypeAlias = Annotated[ClassLabel | NumberLabel, Field(discriminator="kind")]
+_AnySpec = Annotated[ColumnSpec, one_of(kind.spec for kind in KINDS.values())]
+LabelSpec = Annotated[ClassLabel | NumberLabel, Field(discriminator="kind")]
 
 
 class Spec(StrictRecord):

@@ -7,7 +7,7 @@ privacy guarantee. What the figures of a column are depends on its kind.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from typing import Annotated, ClassVar, Literal, TypeAlias
+from typing import Annotated, ClassVar, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,9 +24,9 @@ from p2pfl.products.tables.spec import sketch
 from p2pfl.products.tables.spec.reasons import KEPT_OUT, UNTOLD, reason_for
 from p2pfl.support.records import CELL_ROWS, NUMBER_MAX, Count, Extended, Number, Text
 
-LabelSummary: TypeAlias = Annotated[NumberSummary | CategorySummary, Field(discriminator="kind")]
-_AnySummary: TypeAlias = Annotated[ColumnSummary, one_of(kind.summary for kind in KINDS.values())]
-_Sketch: TypeAlias = Annotated[str, Field(pattern=f"^[0-9a-f]{{{2 * sketch.BYTES}}}$")]
+LabelSummary = Annotated[NumberSummary | CategorySummary, Field(discriminator="kind")]
+_AnySummary = Annotated[ColumnSummary, one_of(kind.summary for kind in KINDS.values())]
+_Sketch = Annotated[str, Field(pattern=f"^[0-9a-f]{{{2 * sketch.BYTES}}}$")]
 
 
 class Summary(Extended):

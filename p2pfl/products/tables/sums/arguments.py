@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable
-from typing import Annotated, ClassVar, Self, TypeAlias
+from typing import Annotated, ClassVar, Self
 
 from pydantic import ConfigDict, Field, ValidationError
 
@@ -21,7 +21,7 @@ from p2pfl.support.units import list_text
 COLUMNS_MAX = 300
 STEPS_MAX = 500
 
-Names: TypeAlias = Annotated[tuple[Text, ...], Field(max_length=COLUMNS_MAX)]
+Names = Annotated[tuple[Text, ...], Field(max_length=COLUMNS_MAX)]
 
 
 class Arguments(StrictRecord):

@@ -10,7 +10,6 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import TypeVar
 
 import numpy as np
 
@@ -43,8 +42,6 @@ from p2pfl.products.tables.sums.terms import check_terms, column_of, complete_ca
 from p2pfl.products.tables.sums.trained import training_lines
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import count_text, list_text
-
-T = TypeVar("T")
 
 _NAMES_MAX = 40
 _COUNT = "the count of rows"
@@ -249,7 +246,7 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str)
     )
 
 
-def _exact_plan(
+def _exact_plan[T](
     words: Iterable[str],
     table: Table,
     rows: dict[str, Hashes],
@@ -314,7 +311,7 @@ def _names(columns: list[ColumnSpec]) -> str:
     return list_text([column.name for column in columns], _NAMES_MAX)
 
 
-def _finished(program: Summing[T], result: Callable[[T], Result]) -> Program:
+def _finished[T](program: Summing[T], result: Callable[[T], Result]) -> Program:
     """The program with its `Result`. Nobody checks inputs, so totals may make no sense at all."""
     total = None
     while True:

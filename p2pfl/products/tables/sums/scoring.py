@@ -158,8 +158,8 @@ def _of_quantity(
 def _binned(values: Values, edges: Values, *weights: ArrayLike) -> Values:
     """(bins, 1 + weights) the rows of each bin, and the sums of their weights."""
     bins = np.searchsorted(edges, values)
-    columns = [np.bincount(bins, one, len(edges) + 1) for one in (None, *weights)]
-    return np.stack(columns, axis=1).astype(float)
+    each = np.ones(len(bins)), *(np.asarray(one, float) for one in weights)
+    return np.stack([np.bincount(bins, one, len(edges) + 1) for one in each], axis=1).astype(float)
 
 
 def _people(values: Values, edges: Values, people: People) -> Values:

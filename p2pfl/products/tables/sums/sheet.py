@@ -31,7 +31,7 @@ class Sheet:
         cells = [[*map(one_line, row)] for row in (self.header, *self.rows)]
         first, *others = (max(map(len, column)) for column in zip(*cells, strict=True))
         lines = [
-            "  ".join([name.ljust(first), *map(str.rjust, figures, others)]).rstrip()
+            "  ".join([name.ljust(first), *map(str.rjust, figures, others, strict=False)]).rstrip()
             for name, *figures in cells
         ]
         return "\n".join([wrapped(self.title), "", *lines, "", *map(wrapped, self.notes)])

@@ -7,7 +7,7 @@ clinic; the clinics differ in their size and in who comes to them.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -32,7 +32,7 @@ LABEL = "diagnosis"
 CLINICS = tuple(_CLINICS)
 NEW_PATIENTS = "new-patients.csv"
 
-_Columns: TypeAlias = dict[str, NDArray[Any]]
+type _Columns = dict[str, NDArray[Any]]
 
 # Each pair is for a benign and for a malignant lesion.
 _PATTERN_PERCENTAGES = {

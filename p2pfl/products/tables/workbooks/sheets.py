@@ -192,7 +192,7 @@ def _rows(sheet: CalamineSheet) -> Iterator[list[str]]:
         for row in sheet.iter_rows():
             yield list(map(cell_text, row))
             done += 1
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         raise ConfigError(
             f"row {done + 1} of the sheet {quoted(sheet.name)} has a number that is too large for "
             "the date or duration as which it is formatted; correct it, or format it as a number"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Container, Sequence
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,7 +25,7 @@ FACTOR_VALUES_MAX = 3 << 23
 _ESCAPE = 255
 _HEAD = struct.Struct("<IIIB")
 
-Integers: TypeAlias = NDArray[np.int64]
+type Integers = NDArray[np.int64]
 
 
 def pack_numbers(numbers: Integers) -> bytes:

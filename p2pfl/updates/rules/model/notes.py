@@ -6,7 +6,7 @@ same keys. `meetings.py` and `comparison.py` have the rules.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, NamedTuple, TypeAlias
+from typing import Annotated, Any, NamedTuple
 
 from p2pfl.core.wire.fields import (
     brief_repr,
@@ -31,7 +31,7 @@ SPANS = 50
 """Rates are compared in so many equal spans of a run."""
 
 _key = matches("[0-9a-f]{8}")
-_Key: TypeAlias = Annotated[str, _key]
+_Key = Annotated[str, _key]
 
 
 def _any_float(name: str, value: Any) -> float:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator
 from functools import cache
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -30,8 +30,8 @@ STEPS = np.array([((8 + n % 8) << n // 8 >> 3) * UNIT for n in range(192)], np.f
 _ONE_THREAD = 1 << 18
 """For more multiplications OpenBLAS wakes its threads, which then spin beside those that train."""
 
-Factor: TypeAlias = NDArray[np.int8]
-Floats: TypeAlias = NDArray[np.float32]
+type Factor = NDArray[np.int8]
+Floats = NDArray[np.float32]
 
 
 class Matrix(NamedTuple):
@@ -135,7 +135,8 @@ def matmul(a: Floats, b: Floats) -> Floats:
     """Return `a @ b`, computed by the calling thread alone."""
     (rows, inner), columns = a.shape, b.shape[1]
     if rows * inner * columns <= _ONE_THREAD:
-        return a @ b
+        product: Floats = a @ b
+        return product
     if (height := _ONE_THREAD // (inner * columns) // 4 * 4) and rows >= min(inner, columns):
         out, whole = np.empty((rows, columns), np.float32), rows - rows % height
         stacked = out[:whole].reshape(-1, height, columns)

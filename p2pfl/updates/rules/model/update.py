@@ -7,7 +7,7 @@ one step. All of an update is checked before any of it is used.
 from __future__ import annotations
 
 from collections.abc import Container
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple
 
 import numpy as np
 
@@ -31,10 +31,10 @@ VALUES_MAX = 1 << 21
 """The single values of one update."""
 BYTES_MAX = UPDATES_BYTES_MAX // 2
 
-Stream: TypeAlias = tuple[str, int]
+type Stream = tuple[str, int]
 """The updates of one author since one of its starts."""
-_Data: TypeAlias = Annotated[bytes, packed(BYTES_MAX)]
-_Point: TypeAlias = Annotated[int, count_to(62)]
+_Data = Annotated[bytes, packed(BYTES_MAX)]
+_Point = Annotated[int, count_to(62)]
 
 
 class Entry(NamedTuple):

@@ -13,7 +13,7 @@ import math
 import struct
 from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
-from typing import Annotated, NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple
 
 from p2pfl.core.wire.fields import (
     count_to,
@@ -57,8 +57,8 @@ class Row(NamedTuple):
     is_direct: bool = False
 
 
-Rows: TypeAlias = Mapping[Stream, Row]
-_Keys: TypeAlias = Annotated[tuple[str, ...], many(matches("[0-9a-f]{8}"), LIST_MAX)]
+type Rows = Mapping[Stream, Row]
+_Keys = Annotated[tuple[str, ...], many(matches("[0-9a-f]{8}"), LIST_MAX)]
 
 
 class Message(NamedTuple):

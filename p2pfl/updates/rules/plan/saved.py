@@ -56,7 +56,7 @@ def from_text(text: str, names: Mapping[str, str]) -> Saved:
     try:
         data = b64decode(text.removeprefix(_VERSION))
         return _unpack(data) if text.startswith(_VERSION) else _from_map(data, names)
-    except (ValueError, WireError, struct.error):
+    except ValueError, WireError, struct.error:
         return Saved()
 
 

@@ -28,7 +28,7 @@ def warnings_with(rows, **options):
 
 
 def test_overall_figures_are_those_of_the_pooled_rows():
-    report = report_on(*map(documents, "abc", ROWS))
+    report = report_on(*map(documents, "abc", ROWS, strict=False))
     pooled = [row for rows in ROWS for row in rows]
     pulses = np.array([row["pulse"] for row in pooled if row["pulse"] != ""])
     pulse = next(column for column in report.columns if column.name == "pulse")

@@ -87,6 +87,6 @@ def test_a_false_total_gives_a_result_or_a_sentence(question, label):
                 for _ in range(30):
                     count = len(vector.vector if isinstance(vector, Noised) else vector)
                     vector = program.send(size * rng.random(count))
-            except (SumError, StopIteration):
+            except SumError, StopIteration:
                 continue
             raise AssertionError("it does not end")

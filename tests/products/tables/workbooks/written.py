@@ -61,7 +61,7 @@ def xlsx_parts(sheets, letters="BCDEFG", folder="xl/", below="worksheets/"):
         data = ""
         for number, row in rows.items():
             places = [f"{letter}{number}" for letter in letters]
-            data += f'<row r="{number}">{"".join(map(xlsx_cell, places, row))}</row>'
+            data += f'<row r="{number}">{"".join(map(xlsx_cell, places, row, strict=False))}</row>'
         parts[folder + file] = f"<worksheet {MAIN}><sheetData>{data}</sheetData></worksheet>"
     return parts
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -12,7 +11,7 @@ from numpy.typing import NDArray
 from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.support.records import CELL_ROWS
 
-Partition: TypeAlias = NDArray[np.intp]
+type Partition = NDArray[np.intp]
 """(n,) the number of each row's group, from 0."""
 
 
@@ -71,7 +70,8 @@ def as_published(partition: Partition, kept: Sequence[int]) -> Partition:
 def _is_safe(is_member: NDArray[np.bool_], published: Sequence[Partition], people: People) -> bool:
     """Whether no sum of published groups differs from these rows by only a few people."""
     for partition in (np.zeros(len(is_member), np.intp), *published):
-        sides = people.counts(2 * partition + is_member, 2 * partition.max() + 2).reshape(-1, 2)
+        groups = int(partition.max()) + 1
+        sides = people.counts(2 * partition + is_member, 2 * groups).reshape(-1, 2)
         differing = is_member == sides.argmin(axis=1)[partition]
         if 0 < people.count(differing) < CELL_ROWS:
             return False
