@@ -11,7 +11,7 @@ from p2pfl.support import system
 from p2pfl.support.system import LockFile
 
 WITHOUT_POSIX = """
-import asyncio, os, signal, subprocess, sys, time
+import asyncio, os, shutil, signal, subprocess, sys, time
 import platformdirs, threadpoolctl  # these choose by the name of the platform
 
 for module in ("fcntl", "resource", "termios", "pwd", "grp"):
@@ -24,6 +24,7 @@ for owner, names in {
     for name in names.split():
         delattr(owner, name)
 del asyncio.SelectorEventLoop.add_signal_handler
+shutil._rmtree_impl = shutil._rmtree_unsafe  # the one for systems without those flags
 
 
 def leave(code):
