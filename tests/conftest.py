@@ -163,6 +163,9 @@ class _FrozenImports:
             gc.collect()
             self._freeze()
 
+    def pytest_unconfigure(self) -> None:
+        gc.unfreeze()  # or triton, which torch's CUDA build loads, reports its objects as leaked
+
     def _freeze(self) -> None:
         gc.freeze()
         self._modules = len(sys.modules)
