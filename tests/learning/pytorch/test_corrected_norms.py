@@ -389,7 +389,7 @@ class ByKeyword(nn.Module):
         return self.norm(input=x)
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:FutureWarning")
 def test_torchscript_never_sees_the_hooks_whose_types_it_would_refuse():
     model = ByKeyword()
     corrected(model.norm)
@@ -403,7 +403,7 @@ class Scaled(nn.BatchNorm1d):
         return factor * nn.functional.batch_norm(x, own[0], own[1], own[2], own[3], self.training)
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*:FutureWarning")
 def test_a_subclass_with_further_arguments_can_be_scripted_in_mid_run():
     corrected(layer := Scaled(2))
     assert_near(script(layer)(X, 2.0), 2 * PLAIN)
