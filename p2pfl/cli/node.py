@@ -204,9 +204,11 @@ def run_here(
     """
     from p2pfl.build.options import state_path
     from p2pfl.cli.next_run import offer_next_run
+    from p2pfl.learning.data.workers import preload_torch
 
     _renice(config.nice)
     run_unattended()
+    preload_torch()
     try:
         with gc_slowed():
             ready = load()

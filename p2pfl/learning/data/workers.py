@@ -44,6 +44,17 @@ class _Finder:
 sys.meta_path.append(_Finder)
 
 
+def preload_torch() -> None:
+    """Let a fork server import torch once, or each pass of a loader would take seconds for that.
+
+    The server otherwise imports only the main script, and a node's has no torch.
+    """
+    import multiprocessing
+
+    if "forkserver" in multiprocessing.get_all_start_methods():
+        multiprocessing.set_forkserver_preload(["__main__", "torch"])
+
+
 def end_workers() -> None:
     """End this process's daemonic children, as Python does at exit and `os._exit` does not.
 
@@ -59,3 +70,5 @@ def end_workers() -> None:
         worker.join(_EXIT_S)
         if worker.is_alive():
             worker.kill()
+    if (util := sys.modules.get("multiprocessing.util")) is not None:
+        util._run_finalizers(0)  # or the semaphores of their queues are reported as leaked
