@@ -13,6 +13,7 @@ from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import Access
 from p2pfl.storage.identity import IDENTITY, node_of
 from p2pfl.storage.protection import access_of
+from p2pfl.support.presence import is_dir
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
@@ -53,7 +54,7 @@ def choose(
             # A merge has made it, and a ring forgets such a key when it is replaced. The same
             # command would then return to it.
             ring = ring.model_copy(update={"made": (*ring.made, key.secret.hex())})
-    node = node_of(path) if path.is_dir() else ""
+    node = node_of(path) if is_dir(path) else ""
     if users is not None and users.follows(ring) and node not in users.locked_out:
         ring = users
     if node in ring.locked_out:

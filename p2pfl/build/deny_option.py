@@ -11,6 +11,7 @@ from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import kind_of, parse_node
 from p2pfl.storage.kept_models import list_models
+from p2pfl.support.presence import is_dir
 from p2pfl.support.text import nfc, one_line
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,7 @@ def _denied_id(word: str, state_dir: Path) -> str:
 
 def _saved_names(state_dir: Path, word: str) -> dict[str, str]:
     """Return the names by id; a name that was denied does not pass to the device's successor."""
-    latest = list_models(state_dir).latest if state_dir.is_dir() else None
+    latest = list_models(state_dir).latest if is_dir(state_dir) else None
     saved = latest.provenance if latest else UNKNOWN
     known = saved.node_state
     names = {one.node: one.name for one in known.retirements}

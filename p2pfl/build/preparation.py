@@ -42,6 +42,7 @@ from p2pfl.ports import Checkpoint, Discovery, Learner, PeerAnnouncement
 from p2pfl.storage import state_files
 from p2pfl.storage.checkpoint_file import newest
 from p2pfl.storage.identity import STUDY_FOLDER, device_path
+from p2pfl.support.presence import is_dir
 from p2pfl.support.text import VALID_NAME, is_valid_name
 
 if TYPE_CHECKING:
@@ -352,7 +353,7 @@ def _without_data(config: DeviceConfig, invitation: Invitation | None) -> Role:
 
     config = without_data.without_training(config)
     path = _likely_state_path(config)
-    found = newest(path, training=False) if path.is_dir() else None
+    found = newest(path, training=False) if is_dir(path) else None
     follower = without_data.ModelFollower(config, found, invitation)
     return Role(config, follower.first_learner, follower=follower)
 

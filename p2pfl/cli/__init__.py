@@ -183,6 +183,10 @@ def main(args: list[str] | None = None) -> NoReturn:
         sys.exit(error.exit_code)
     except P2pflError as error:
         _fail(error, args)
+    except PermissionError as error:
+        if error.filename is None:
+            raise
+        _fail(f"no permission for {error.filename}; run as the user who owns it", args)
     except ExceptionGroup as group:
         ours, others = group.split(P2pflError)
         if ours is None or others is not None:

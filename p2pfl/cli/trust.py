@@ -36,6 +36,7 @@ from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
 from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_user_text
+from p2pfl.support.presence import exists, is_file
 from p2pfl.support.text import nfc, one_line, printable
 
 _GROUP_DIGITS = 4
@@ -127,7 +128,7 @@ def write_secret(path: Path, text: str) -> None:
     Raises:
         ConfigError: the file exists or cannot be written.
     """
-    if path.exists():
+    if exists(path):
         raise ConfigError(f"{path} exists, and may be the only copy of a key; give a new --out")
     _write(path, text.encode(), private=True)
 
@@ -334,7 +335,7 @@ def invite(
     if which is not None:
         state_dir = _named_state_dir(which, swarm, has_other_name=bool(name or state_dir))
     file = _state_path(swarm, name, state_dir) / INVITATION_FILE
-    if not file.is_file():
+    if not is_file(file):
         raise ConfigError(
             f"there is no {file}; start a node here with `p2pfl node TASK`, and give this command "
             "the same --swarm, --name and --state-dir"
@@ -452,7 +453,7 @@ def _check_replaceable(path: Path, node: str) -> None:
     Raises:
         ConfigError: it is anything else.
     """
-    if not path.exists():
+    if not exists(path):
         return
     try:
         owner = certificates.Chain.read(path).owner.node
@@ -488,8 +489,8 @@ def revoke(words: tuple[str, ...], key_file: str, out: Path, as_json: bool) -> N
 
     admission = SwarmKey.load(Path(key_file), ADMISSION)
     node = _whole_id(words, admission.tag, {Path(), Path(key_file).parent})
-    known = revocations.read(out) if out.exists() else {}
-    before = read_user_text(out, "deny list").encode() if out.exists() else b""
+    known = revocations.read(out) if exists(out) else {}
+    before = read_user_text(out, "deny list").encode() if exists(out) else b""
     revocation = revocations.sign(admission, node, int(time.time()))
     _write(out, before + revocations.line(revocation))
     count = len(known.keys() | {node})

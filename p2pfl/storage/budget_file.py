@@ -34,6 +34,7 @@ from p2pfl.storage import ledger_count
 from p2pfl.storage.identity import default_path, file_name
 from p2pfl.support import shell
 from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.presence import exists
 from p2pfl.support.system import LockFile, sync_directory
 
 log = logging.getLogger(__name__)
@@ -105,7 +106,7 @@ class Spending:
 def spending(config: PrivacyConfig, label: str) -> Spending:
     """Return the budget with this label, or raise `StateError` if its ledger is damaged or gone."""
     path = BudgetFile.path_of(config, label)
-    if path.exists() or path.with_suffix(".txt").exists():
+    if exists(path) or exists(path.with_suffix(".txt")):
         return _spending(path, config)
     return Spending(label, path.with_suffix(".txt"), NO_HASHES)
 
@@ -359,7 +360,7 @@ class BudgetFile:
                 "these are other records, name them with privacy.data"
             )
         close_on_fork(self._lock.file)
-        if self._path.exists() or self.report.exists():
+        if exists(self._path) or exists(self.report):
             return _read(self._path)
         about = {"data": self.label, "id": secrets.token_hex(8), "first_use": _now(), "swarms": []}
         return _Content(about, Ledger(), NO_HASHES)

@@ -301,7 +301,7 @@ def newest(
         except FileNotFoundError:
             continue
         except OSError as error:
-            # Windows raises PermissionError for a folder too; Path.is_dir may raise it again
+            # Windows raises PermissionError for a folder too
             if isinstance(error, PermissionError) and not os.path.isdir(path):
                 forbidden.append(path)
                 reasons.append(no_permission(path))

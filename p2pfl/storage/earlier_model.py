@@ -18,6 +18,7 @@ from p2pfl.storage.checkpoint_file import FROZEN, MODELS, NEWEST, PREVIOUS
 from p2pfl.storage.documents_file import DOCUMENTS
 from p2pfl.storage.identity import layout_of
 from p2pfl.storage.kept_models import list_models
+from p2pfl.support.presence import exists
 from p2pfl.support.system import make_folder
 
 log = logging.getLogger(__name__)
@@ -38,7 +39,7 @@ def set_aside(state_dir: Path) -> Listed | None:
     Raises:
         StateError: they cannot be moved.
     """
-    if not any((state_dir / name).exists() for name in _OF_THE_MODEL):
+    if not any(exists(state_dir / name) for name in _OF_THE_MODEL):
         return None
     latest = list_models(state_dir).latest
     folders = (state_dir / f"earlier-{number}" for number in count(1))

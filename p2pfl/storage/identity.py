@@ -45,6 +45,7 @@ from p2pfl.machine.forks import close_on_fork
 from p2pfl.storage.checkpoint_file import newest
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write
 from p2pfl.support.files import read_bounded
+from p2pfl.support.presence import exists
 from p2pfl.support.system import LockFile, sync_directory
 
 IDENTITY = "identity.json"
@@ -463,7 +464,7 @@ def _acquire_lock(path: Path) -> LockFile:
         OSError: it cannot be made.
         StateError: another process holds it.
     """
-    if not path.exists():
+    if not exists(path):
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
         sync_directory(path.parent)
     elif not any(path.iterdir()) and not path.stat().st_mode & stat.S_ISVTX:

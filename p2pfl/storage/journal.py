@@ -39,6 +39,7 @@ from pydantic import BaseModel, Json, ValidationError, create_model
 
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.support.presence import is_file
 from p2pfl.support.system import make_file
 from p2pfl.support.text import first_figures
 
@@ -326,7 +327,7 @@ def read(path: Path, table: str, *, after: int = 0) -> list[dict[str, Any]]:
     kinds = {known.name: kind for kind, known in TABLES.items()}
     if table not in kinds:
         raise ConfigError(f"a journal has no table '{table}'; it has {', '.join(sorted(kinds))}")
-    if not path.is_file():
+    if not is_file(path):
         raise StateError(f"there is no journal {path}; give the state directory of a node")
     try:
         with closing(sqlite3.connect(f"{path.resolve().as_uri()}?mode=ro", uri=True)) as db:
@@ -393,5 +394,5 @@ def last_address(journal: Path) -> str | None:
     Raises:
         as `read`.
     """
-    started = read(journal, "started") if journal.is_file() else []
+    started = read(journal, "started") if is_file(journal) else []
     return str(started[-1]["address"]) if started else None

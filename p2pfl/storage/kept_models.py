@@ -42,6 +42,7 @@ from p2pfl.storage.checkpoint_file import (
 from p2pfl.storage.protection import has_roster
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write
 from p2pfl.support.files import NO_PERMISSION, no_permission
+from p2pfl.support.presence import is_dir
 from p2pfl.support.system import make_folder
 
 log = logging.getLogger(__name__)
@@ -93,7 +94,7 @@ def choose_model(state_dir: Path, choice: str | None = None) -> CheckpointFile:
         ConfigError: there is no such model.
         StateError: its file is damaged, or that of a sealed model which may be the result.
     """
-    if not state_dir.is_dir():
+    if not is_dir(state_dir):
         raise ConfigError(
             f"there is no state directory {state_dir}, and no node of that name here; give the "
             "directory that a node prints at its start"

@@ -16,6 +16,7 @@ from p2pfl.ports import MODEL, State, with_prefix
 from p2pfl.storage import checkpoint_file, sealed_arrays, state_files
 from p2pfl.storage.checkpoint_file import METADATA, CheckpointFile
 from p2pfl.storage.kept_models import choose_model
+from p2pfl.support.presence import is_dir, is_file
 
 _UNPACKED_BYTES_MAX = 1 << 30
 
@@ -43,12 +44,12 @@ def read_stored(path: Path, choice: str | None = None, *, saves_first: bool = Tr
     Raises:
         ConfigError: there is no model, it is damaged, or the node cannot save it.
     """
-    if path.is_dir():
+    if is_dir(path):
         if saves_first:
             state_files.request_export(path, choice)
         found = choose_model(path, choice)
         return SavedModel(*_of_checkpoint(found), found)
-    if not path.is_file():
+    if not is_file(path):
         raise ConfigError(
             f"there is no model {path}; give a node's state directory, or a file of `p2pfl export`"
         )

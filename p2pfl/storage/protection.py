@@ -34,6 +34,7 @@ from p2pfl.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.storage.restrictions import Restrictions
 from p2pfl.support.atomic_write import atomic_write, sync_directory
 from p2pfl.support.files import no_permission, read_bounded
+from p2pfl.support.presence import exists
 from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
@@ -420,7 +421,7 @@ def _losses(
 ) -> list[Loss]:
     losses = _access_losses(before, now) + _privacy_losses(before, now, config)
     losses += _roster_losses(before.roster, roster)
-    if is_old and roster is None and (path / QUESTIONS).exists():
+    if is_old and roster is None and exists(path / QUESTIONS):
         losses.append(Loss(_GOSSIPING, remedy="add --roster FILE"))
     if before.is_robust and not now.is_robust:
         losses.append(_TRUSTING)
@@ -596,7 +597,7 @@ def _report(change: str, before: Protection, budget: BudgetFile | None, swarm: s
     from p2pfl.storage.budget_file import BudgetFile
 
     ledger = BudgetFile.path_of(old, old.data)
-    if ledger.exists() and not (budget and ledger.samefile(budget.report.with_suffix(".ledger"))):
+    if exists(ledger) and not (budget and ledger.samefile(budget.report.with_suffix(".ledger"))):
         with closing(BudgetFile(old, old.data, swarm)) as earlier:
             earlier.record_change(change)
 

@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from p2pfl.support.presence import exists
 from p2pfl.support.system import inherit_owner, replace_file, sync_directory, sync_file
 
 __all__ = ["TEMPORARY", "FileWatch", "atomic_write", "sync_directory", "write_private"]
@@ -48,7 +49,7 @@ def atomic_write(
             yield file
             file.flush()
             sync_file(file.fileno())
-        if keep is not None and path.exists():
+        if keep is not None and exists(path):
             replace_file(path, keep)
         replace_file(temporary, path)
         sync_directory(path.parent)

@@ -341,7 +341,7 @@ def read_study_file(path: Path, what: str) -> str:
 
 
 def _is_file_or_pipe(path: Path) -> bool:
-    return os.path.exists(path) and not os.path.isdir(path)  # noqa: PTH110 (pathlib may raise)
+    return path.exists() and not path.is_dir()
 
 
 def _read_file(path: Path) -> str:

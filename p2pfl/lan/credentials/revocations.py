@@ -31,6 +31,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
 from p2pfl.support.atomic_write import FileWatch, atomic_write
 from p2pfl.support.files import no_permission, read_user_text
+from p2pfl.support.presence import exists, is_dir
 from p2pfl.support.system import make_folder
 
 log = logging.getLogger(__name__)
@@ -137,7 +138,7 @@ class RevocationFiles:
         if shared is not None:
             self._add(self._read_verified(shared))
         try:
-            stored = read(remembered) if remembered.exists() else {}
+            stored = read(remembered) if exists(remembered) else {}
         except ConfigError as error:
             if isinstance(error.__context__, PermissionError):
                 raise StateError(no_permission(remembered)) from None
@@ -238,7 +239,7 @@ class EvidenceFiles:
         path = self.folder / f"{node}.json"
         try:
             make_folder(self.folder)
-            if path.exists():
+            if exists(path):
                 return
             if len(list(self.folder.glob(_CASES))) >= CASES_MAX:
                 log.warning("%s holds %d cases, no more are kept", self.folder, CASES_MAX)
@@ -323,10 +324,10 @@ def evidence_paths(path: Path) -> Iterator[Path]:
     Raises:
         ConfigError: there is no such path.
     """
-    if not path.exists():
+    if not exists(path):
         raise ConfigError(f"there is no {path}; give a state directory or a file of evidence")
-    if not path.is_dir():
+    if not is_dir(path):
         yield path
     else:
         folder = path / EVIDENCE
-        yield from sorted((folder if folder.is_dir() else path).glob(_CASES))
+        yield from sorted((folder if is_dir(folder) else path).glob(_CASES))

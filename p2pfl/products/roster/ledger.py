@@ -17,6 +17,7 @@ from p2pfl.products.sums.rules.accounts import RosterLedger
 from p2pfl.products.sums.rules.archive import model_of, pack, unpack
 from p2pfl.storage.budget_file import BudgetFile
 from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.presence import exists
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ class LedgerFiles:
 def own_ledger(folder: QuestionsFolder, node: str) -> RosterLedger | None:
     """Return a node's ledger, if it has one. After a restored backup, the copy knows more."""
     paths = folder.path / LEDGER, *(path for path in _copies() if path.stem == node)
-    found = [_read(path) for path in paths if path.exists()]
+    found = [_read(path) for path in paths if exists(path)]
     return max(found, key=lambda one: (len(one.shown), len(one.rows), one.is_exact), default=None)
 
 

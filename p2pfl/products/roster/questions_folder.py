@@ -32,6 +32,7 @@ from p2pfl.storage.identity import QUESTIONS, is_in_use
 from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.atomic_write import TEMPORARY, atomic_write, sync_directory
 from p2pfl.support.files import read_bounded
+from p2pfl.support.presence import exists
 
 ROLL_CALL = "roll-call"
 _STATUS = "status.json"
@@ -142,7 +143,7 @@ class QuestionsFolder:
 
     def names(self) -> list[str]:
         """See `Files`."""
-        return [file.name for file in self.path.iterdir()] if self.path.exists() else []
+        return [file.name for file in self.path.iterdir()] if exists(self.path) else []
 
     def read(self, name: str) -> bytes:
         """See `Files`."""

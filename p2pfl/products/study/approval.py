@@ -45,6 +45,7 @@ from p2pfl.storage.identity import (
 )
 from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
+from p2pfl.support.presence import exists
 
 log = logging.getLogger(__name__)
 
@@ -202,7 +203,7 @@ def write_node_files(state_dir: Path, study: Study, data: Path | None) -> None:
 
 def _foreign_names(state_dir: Path) -> tuple[str, ...]:
     """Where a node has run, its files cannot be told from others, so an amendment moves all."""
-    if (state_dir / protection.PROTECTION).exists():
+    if exists(state_dir / protection.PROTECTION):
         return ()
     return tuple(sorted(one.name for one in state_dir.iterdir()))
 
@@ -213,7 +214,7 @@ def _set_aside(state_dir: Path, study: Study, found: tuple[str, ...], data: Path
     folder = next(one for one in folders if not (one / STUDY_FOLDER).exists())
     folder.mkdir(mode=0o700, exist_ok=True)
     for name in (IDENTITY, protection.PROTECTION):
-        if (state_dir / name).exists() and not (folder / name).exists():
+        if exists(state_dir / name) and not exists(folder / name):
             shutil.copy2(state_dir / name, folder)
     for path in sorted(state_dir.iterdir()):
         holds_data = data is not None and data.is_relative_to(path.absolute())
