@@ -170,6 +170,7 @@ def test_the_manuals_fit_keeps_one_best_and_one_last_model(swarms, tmp_path):
 
     def train(half):
         x, y = (one[digits().train[1] // 5 == half] for one in digits().train)
+        y = y.astype(np.int32)  # JAX warns of int64
         model, path = models[half], tmp_path / f"{half}.weights.h5"
         given = {"model": model, "x": x[100:], "y": y[100:], "x_val": x[:100], "y_val": y[:100]}
         given |= {"np": np, "p2pfl": SimpleNamespace(join=lambda *_, **__: nodes[half])}
