@@ -76,6 +76,14 @@ def test_slowness_is_measured_against_the_median_peer_however_slow_the_others_ar
     assert times.slowness("slow 0") == pytest.approx(1e8)
 
 
+def test_a_peer_on_a_slow_line_counts_as_slower_only_once_the_own_line_is_measured():
+    times = PeerTimes(10, slow_bytes_per_s=1e6)
+    times.of("peer").claimed_bandwidth = 1e4
+    assert times.slowness("peer") == 1
+    times.on_transfer("other", 1e7, 1.0)
+    assert times.slowness("peer") > 100
+
+
 # --- bandwidth -----------------------------------------------------------------------------------
 
 

@@ -269,15 +269,20 @@ class LinkPolicy:
         """As `on_payload`, for an exchange that the budget chose.
 
         It may be so short that the latency or the processors explain its time. Then it shows only
-        that the link can do at least so much.
+        that the link can do at least so much. The processors work on the whole model for a few
+        bytes, so that bound is no first estimate: it would make any link seem slow.
         """
         link = self._times.of(peer)
         link.whole.on_reply(seconds)
-        link.timed_out, self._is_untried = None, False
+        link.timed_out = None
         cpu_s = self._cpu_s(link, link.choice.codec if link.choice else NEAR, self._size)
-        explained_s = max(_CPU_MARGIN * cpu_s, 2 * link.latency_s, _MEASURABLE_S)
-        link.is_measured = seconds > explained_s and not is_due_to_stalls(seconds, stalled_s)
-        if link.is_measured or nbytes > seconds * (link.rate if link.rates else self._latest_rate):
+        is_held_up = seconds <= _CPU_MARGIN * cpu_s or is_due_to_stalls(seconds, stalled_s)
+        link.is_measured = seconds > max(2 * link.latency_s, _MEASURABLE_S) and not is_held_up
+        known_rate = link.rate if link.rates else self._latest_rate
+        if is_held_up and not known_rate:
+            return
+        self._is_untried = False
+        if link.is_measured or nbytes > seconds * known_rate:
             self._times.on_transfer(peer, nbytes, seconds)
             self._latest_rate = self._times.rate(peer)
             link.headroom = max(link.headroom - 1, 0)

@@ -238,6 +238,8 @@ class PeerTimes:
             link.on_transfer(nbytes, seconds)
         if link.rate_limit < link.rates[-1] < self._slow_bytes_per_s:
             return  # a rate limit kept the transfer too small to measure the line
+        if is_cpu_bound and link.rates[-1] < self._slow_bytes_per_s and not self._latest_rates:
+            return  # nothing has shown yet that the line is a limit
         self._on_rate(link.rates[-1])
 
     def _on_rate(self, rate: float) -> None:
@@ -287,12 +289,15 @@ class PeerTimes:
         return self._median_s
 
     def slowness(self, peer: str) -> float:
-        """Return how much slower a peer is than the median, or its line than ours; at least 1."""
+        """Return how much slower a peer is than the median, or its line than ours; at least 1.
+
+        A node that has not measured its own line may have just as slow a one.
+        """
         known, median_s = self._peers.get(peer), self.median_s()
         if known is None:
             return 1.0
         theirs = known.claimed_bandwidth  # a node that is not slow gives any claim the maximum
-        by_line = self.bandwidth / theirs if theirs < self.bandwidth else 1.0
+        by_line = self.bandwidth / theirs if theirs < self.bandwidth and self._latest_rates else 1.0
         mean_s = known.whole.mean_s if known.whole.stalls.is_confirmed else 0.0
         return max(mean_s / (median_s or math.inf), min(by_line, _SLOWNESS_MAX))
 

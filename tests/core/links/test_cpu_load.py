@@ -7,10 +7,10 @@ import numpy as np
 import pytest
 
 from p2pfl.config import GossipConfig, LimitsConfig
-from p2pfl.core.codecs import Encoded, round_trip_nbytes
+from p2pfl.core.codecs import LOW_RANK, Encoded, round_trip_nbytes
 from p2pfl.core.links.cpu_load import Load, LoadMeter, claimed_load
 from p2pfl.core.links.link_policy import LinkPolicy
-from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
+from p2pfl.core.links.links import Basis, Choice, PeerTimes, slow_bytes_per_s
 
 IDLE = Load(0.0, 1.0)
 BUSY = Load(0.015, 8.0)
@@ -49,6 +49,23 @@ def test_a_busy_processor_at_either_end_is_not_taken_for_a_slow_link(size, loads
     assert {choice.codec for choice in choices} == {"float32"}
     assert {choice.share for choice in choices[8:]} == {1}
     assert not link.times.is_slow
+
+
+@pytest.mark.parametrize(("load", "stalled_s"), [(BUSY, 0.0), (Load(), 0.9)])
+def test_a_first_exchange_of_low_rank_that_was_held_up_gives_the_link_no_rate(load, stalled_s):
+    link = Link(20_000_000, load, load)
+    link.times.of("peer").choice = Choice(LOW_RANK, 1.0, Basis.LINK_RATE, 0.1, 12)
+    link.policy.on_budgeted("peer", 150_000, 1.0, stalled_s)
+    assert link.times.rate("peer") == math.inf
+    assert link.policy.choose("peer", 0.2, None).codec == "float32"
+
+
+def test_a_node_claims_no_slow_line_for_a_transfer_that_busy_processors_explain():
+    link = Link(20_000_000, BUSY, BUSY)
+    link.policy.on_initiated(0.0)
+    link.exchanges(1, LOOPBACK)
+    assert link.times.rate("peer") < slow_bytes_per_s(link.size)
+    assert link.policy.claimed_bandwidth(0.0, is_paused=False) == 0
 
 
 @pytest.mark.parametrize(("bytes_per_s", "is_exact"), [(LOOPBACK, True), (1e6, False)])
