@@ -15,7 +15,7 @@ def first_weights_and_ways(shape):
     return np.random.default_rng(0).standard_normal((3, *shape), np.float32) / 20
 
 
-def beside_a_peer(program, shape=(100, 150)):
+def beside_a_peer(program, shape=(100, 150), peers_end=lambda swarm, _: swarm.sync()):
     """Run a program after some steps of full rank; return the share of them that its peer has."""
     loops, left = Loops(conditions=Conditions(shared_bytes_per_s=1e5)), []
     start, own, peers = first_weights_and_ways(shape)
@@ -34,7 +34,7 @@ def beside_a_peer(program, shape=(100, 150)):
             meet(swarm)
             while not left:
                 weights = swarm.mix(weights + 0.1 * peers)
-            return swarm.sync()
+            return peers_end(swarm, weights)
 
     _, weights = loops.together(a=leaving, b=staying)
     ways = np.stack([own.ravel(), peers.ravel()], axis=1)
@@ -53,6 +53,50 @@ def test_it_does_so_also_after_many_exchanges_without_a_step():
             swarm.sync()
 
     assert beside_a_peer(program, (300, 400)) > 0.4
+
+
+def test_it_does_so_also_if_the_peer_claims_a_far_slower_line():
+    def program(swarm, _):
+        swarm._session.state.times.slowness = lambda peer: 1e9
+
+    assert beside_a_peer(program) > 0.4
+
+
+@pytest.mark.parametrize(("busy_s", "is_awaited"), [(3, True), (60, False)])
+def test_it_waits_for_a_busy_peer_only_if_that_will_be_free_in_time(busy_s, is_awaited):
+    waits_s = []
+
+    def program(swarm, _):
+        node = swarm._session.thread.node
+        (peer,) = node.initiator.neighbours()
+        swarm.sync()
+        node.initiator.partners.backoff_until[peer] = (began := node.clock()) + busy_s
+        swarm.close()
+        waits_s.append(node.clock() - began)
+
+    assert (beside_a_peer(program) > 0.4) == is_awaited
+    assert (waits_s[0] > 3) == is_awaited
+
+
+def test_it_sends_more_than_two_parts_where_the_link_turns_out_faster_than_it_seemed():
+    def program(swarm, _):
+        node = swarm._session.thread.node
+        (peer,) = node.initiator.neighbours()
+        node.state.times.of(peer).rates = (1e3,) * 3
+
+    assert beside_a_peer(program) > 0.4
+
+
+def test_the_result_of_a_peer_that_trains_on_has_more_than_the_bases_have_shown():
+    """They show about a seventh of these steps. The estimate of the mean follows a flow in part."""
+
+    def peers_end(swarm, weights):
+        *_, peers = first_weights_and_ways(weights.shape)
+        for _ in range(10 * STEPS):
+            weights = swarm.mix(weights + 0.1 * peers)
+        return swarm.result()
+
+    assert beside_a_peer(lambda *_: None, peers_end=peers_end) > 0.25
 
 
 def test_sync_waits_for_exchanges_of_its_own_while_that_of_a_cycle_awaits_its_turn():

@@ -22,7 +22,6 @@ from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.parameters.parts import units_in
 
 LARGE_BYTES = 1 << 15
-LAST_S = 5.0
 
 _TIMEOUT_MIN_S = 0.2
 _FIRST_TIMEOUT_S = 2.0
@@ -165,8 +164,8 @@ class LinkPolicy:
         link.choice = choice or link.choice
         return choice
 
-    def last_choice(self, peer: str) -> Choice:
-        """Return an exchange of a node that leaves: as much as the link carries in `LAST_S`.
+    def last_choice(self, peer: str, seconds: float) -> Choice:
+        """Return an exchange of a node that leaves: as much as the link carries in this time.
 
         It is not in the near codec, whose ranges know nothing of the distance that low rank leaves.
         """
@@ -174,7 +173,7 @@ class LinkPolicy:
         if not self._times.of(peer).rates:
             rate = min(rate, self._latest_rate)
         codec = "float32" if rate >= links.FAST_BYTES_PER_S else "int8"
-        nbytes = max(rate * LAST_S, links.LEAST_BYTES)
+        nbytes = max(rate * seconds, links.LEAST_BYTES)
         return Choice(
             codec, min(nbytes / round_trip_nbytes(codec, self._size), 1.0), Basis.CONFIGURED
         )

@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from p2pfl.core.generations import steps_of
-from p2pfl.core.links.link_policy import LAST_S
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
@@ -21,6 +20,7 @@ from p2pfl.loop.gossip.norms import LoopNorms
 from p2pfl.loop.protocol import Checked, CloseCause, Loop
 from p2pfl.loop.script_model import Holds, ScriptModel
 from p2pfl.node.config_checks import idle_in_gossip
+from p2pfl.node.exchange.initiator import LEAVING_S
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.spool import tell
 from p2pfl.support.text import one_line
@@ -218,7 +218,7 @@ class GossipLoop(Loop):
             if sync and self._thread.is_running:
                 self.put_back()
                 self._learner.flush(self._state, SYNC_TIMEOUT_S)
-                self._thread.call(self._thread.node.initiator.before_leaving, 2 * LAST_S)
+                self._thread.call(self._thread.node.initiator.before_leaving, LEAVING_S)
                 self.sync()
                 if self._learner.has_steps:
                     log.warning(

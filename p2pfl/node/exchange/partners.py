@@ -221,6 +221,20 @@ class Partners:
         choice = Choice(self.rpc.me, free, self.rng, self.rpc, self.masses)
         return self._choose(choice) if free else None
 
+    def pick_for_last_exchange(self, without: Set[str]) -> str | None:
+        """As `pick`, but take a `SLOW` peer if the default rule draws no other.
+
+        Such a peer is left to begin the exchanges itself, and will get no further chance.
+        """
+        peer = self.pick(without)
+        if peer is None and self._offered and self._choose is at_random:
+            return min(self._offered, key=self.rpc.state.times.slowness)
+        return peer
+
+    def has_one_free_by(self, time: float) -> bool:
+        """Whether some neighbour is not suspected, and no longer backed off at this time."""
+        return any(self.backoff_until.get(peer, -math.inf) < time for peer in self.unsuspected())
+
     def _checked(self, peer: object) -> str | None:
         if peer is not None and not (isinstance(peer, str) and peer in self._offered):
             raise ResultError(f"returned {peer!r:.80}, expected one of choice.neighbours, or None")
