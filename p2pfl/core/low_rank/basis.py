@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import CHUNK, Vector
+from p2pfl.core.parameters.matmul import matmul
 from p2pfl.core.update.base import Delta
 
 _LARGEST_CODE, _ZERO = 7, 8
@@ -30,10 +31,9 @@ def orthonormalised(directions: NDArray[Any], ridge: float) -> Vector:
     rounding. So whatever the directions, projecting on the result never lengthens a vector.
     """
     wide = directions.astype(np.float64)
-    gram = wide @ wide.T
+    gram = matmul(wide, wide.T)
     gram.flat[:: len(gram) + 1] += ridge + 1e-13 * gram.trace()
-    basis: Vector = (np.linalg.inv(np.linalg.cholesky(gram)) @ wide).astype(np.float32)
-    return basis
+    return matmul(np.linalg.inv(np.linalg.cholesky(gram)), wide).astype(np.float32)
 
 
 def encode(bases: Sequence[Vector], out: Bytes) -> None:
@@ -99,9 +99,9 @@ def multiply(
                 matrix, product = shapes.matrices[number], products[number]
                 block = values[inside].reshape(-1, matrix.columns)
                 if matrix.is_tall == (others is not None):
-                    product += factors[number][:, rows] @ block
+                    product += matmul(block.T, factors[number][:, rows].T).T
                 else:
-                    product[:, rows] += factors[number] @ block.T
+                    product[:, rows] += matmul(block, factors[number].T).T
 
 
 def lifted(shapes: Shapes, bases: Sequence[Vector], flow: Vector) -> Iterator[tuple[slice, Vector]]:
@@ -116,5 +116,5 @@ def lifted(shapes: Shapes, bases: Sequence[Vector], flow: Vector) -> Iterator[tu
             left, right = factors[number], bases[number]
             if shapes.matrices[number].is_tall:
                 left, right = right, left
-            np.matmul(left[:, rows].T, right, out=move[inside].reshape(-1, right.shape[1]))
+            move[inside] = matmul(left[:, rows].T, right).ravel()
         yield at, move

@@ -14,7 +14,7 @@ from p2pfl.updates.rules.local.author import Author
 from p2pfl.updates.rules.local.pieces import Pieces
 from p2pfl.updates.rules.model import coding
 from p2pfl.updates.rules.model.common import NO_MOVE, UNIT, CommonModel, Move
-from p2pfl.updates.rules.model.products import STEPS, Matrix, Product, matmul, matrices_of
+from p2pfl.updates.rules.model.products import STEPS, Matrix, Product, matrices_of
 from p2pfl.updates.rules.model.update import Content, Entry, pack_update
 from tests.fuzz.updates import UPDATES
 from tests.updates.rules.swarm import Member
@@ -113,12 +113,6 @@ def test_sums_are_those_of_integers_in_any_order(scale):
         assert (
             model.weights[MATRIX.span].tobytes() == np.float32(units * UNIT)[MATRIX.span].tobytes()
         )
-
-
-@pytest.mark.parametrize("shape", [(70, 11, 1000), (9, 5001, 9), (16, 90, 3001), (70, 1000, 11)])
-def test_a_product_in_tiles_is_the_whole_one(shape):
-    a, b = np.rint(noise(*shape[:2])), np.rint(noise(*shape[1:]))
-    assert np.array_equal(matmul(a, b), a @ b)
 
 
 def test_folding_keeps_a_products_length():

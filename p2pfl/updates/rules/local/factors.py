@@ -16,7 +16,8 @@ from typing import NamedTuple
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.updates.rules.model.products import STEPS, Factor, Floats, Matrix, Product, matmul
+from p2pfl.core.parameters.matmul import matmul
+from p2pfl.updates.rules.model.products import STEPS, Factor, Floats, Matrix, Product
 
 BYTES_PER_VALUE = 0.27
 """Of a factor, whose step is its root mean square."""

@@ -14,9 +14,10 @@ from typing import Protocol
 import numpy as np
 
 from p2pfl.core.parameters import CHUNK, Vector, chunks, squared
+from p2pfl.core.parameters.matmul import matmul
 from p2pfl.updates.rules.local.factors import Sketch
 from p2pfl.updates.rules.model.common import NO_MOVE, Move
-from p2pfl.updates.rules.model.products import Factor, Matrix, Product, matmul, merged
+from p2pfl.updates.rules.model.products import Factor, Matrix, Product, merged
 
 
 class Trained(Protocol):

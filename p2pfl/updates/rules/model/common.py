@@ -13,7 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks
-from p2pfl.updates.rules.model.products import MATRICES_MAX, Matrix, Product, matmul
+from p2pfl.core.parameters.matmul import matmul
+from p2pfl.updates.rules.model.products import MATRICES_MAX, Matrix, Product
 from p2pfl.updates.rules.model.products import UNIT as UNIT
 
 WEIGHT_MAX = 2.0**25

@@ -16,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import CHUNK, Layout, Vector, chunks
+from p2pfl.core.parameters.matmul import matmul
 
 UNIT = 2.0**-22
 REACH_MAX = 2.0
@@ -27,8 +28,6 @@ RANK_MAX = 128
 MATRICES_MAX = 1 << 13
 STEPS = np.array([((8 + n % 8) << n // 8 >> 3) * UNIT for n in range(192)], np.float32)
 """The steps that there are. They have four significant bits, so that a GPU's TF32 loses none."""
-_ONE_THREAD = 1 << 18
-"""For more multiplications OpenBLAS wakes its threads, which then spin beside those that train."""
 
 type Factor = NDArray[np.int8]
 Floats = NDArray[np.float32]
@@ -129,26 +128,3 @@ def merged(products: Iterable[Product]) -> Iterator[Product]:
     for matrix, group in groups.items():
         _, left, steps, right = zip(*group, strict=True)
         yield Product(matrix, np.concatenate(left), np.concatenate(steps), np.concatenate(right))
-
-
-def matmul(a: Floats, b: Floats) -> Floats:
-    """Return `a @ b`, computed by the calling thread alone."""
-    (rows, inner), columns = a.shape, b.shape[1]
-    if rows * inner * columns <= _ONE_THREAD:
-        product: Floats = a @ b
-        return product
-    if (height := _ONE_THREAD // (inner * columns) // 4 * 4) and rows >= min(inner, columns):
-        out, whole = np.empty((rows, columns), np.float32), rows - rows % height
-        stacked = out[:whole].reshape(-1, height, columns)
-        np.matmul(a[:whole].reshape(-1, height, inner), b, out=stacked)
-        if whole < rows:
-            np.matmul(a[whole:], b, out=out[whole:])
-        return out
-    if inner > columns:
-        return matmul(a[:, : inner // 2], b[: inner // 2]) + matmul(
-            a[:, inner // 2 :], b[inner // 2 :]
-        )
-    out = np.empty((rows, columns), np.float32)
-    for at in chunks(columns, max(_ONE_THREAD // (rows * inner) // 16, 1) * 16):
-        np.matmul(a, b[:, at], out=out[:, at])
-    return out
