@@ -226,7 +226,7 @@ class SharedModel:
         """Copy the mean if the swarm has trained together since the last copy.
 
         A member's count of steps arrives with the first part of its model. So where models travel
-        in parts or in low rank, the copy is taken again once the rest has followed.
+        in parts, the copy is taken again once the rest has followed.
         """
         self._node.roll_call.observe()
         if self._clock() - self._updated_at > _IDLE_CYCLES * self._state.cycle_s + TICK_S:
@@ -235,9 +235,9 @@ class SharedModel:
         if state.mixes > self._mixes_at_copy and self.contributors.have_trained:
             self.contributors.advance()
             self._mixes_at_copy = state.mixes
-            self._whole_at = mean.full_models_seen + 1 if mean.is_in_parts else math.inf
+            self._whole_at = mean.models_seen + 1 if mean.is_in_parts else math.inf
             await self._copy()
-        elif mean.full_models_seen >= self._whole_at:
+        elif mean.models_seen >= self._whole_at:
             self._whole_at = math.inf
             if self.contributors.last and state.age == self._age_with_all:
                 await self._copy()

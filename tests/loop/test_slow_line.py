@@ -15,7 +15,7 @@ def first_weights_and_ways(shape):
     return np.random.default_rng(0).standard_normal((3, *shape), np.float32) / 20
 
 
-def beside_a_peer(program, shape=(100, 150), peers_end=lambda swarm, _: swarm.sync()):
+def beside_a_peer(program, shape=(100, 150)):
     """Run a program after some steps of full rank; return the share of them that its peer has."""
     loops, left = Loops(conditions=Conditions(shared_bytes_per_s=1e5)), []
     start, own, peers = first_weights_and_ways(shape)
@@ -34,7 +34,7 @@ def beside_a_peer(program, shape=(100, 150), peers_end=lambda swarm, _: swarm.sy
             meet(swarm)
             while not left:
                 weights = swarm.mix(weights + 0.1 * peers)
-            return peers_end(swarm, weights)
+            return swarm.sync()
 
     _, weights = loops.together(a=leaving, b=staying)
     ways = np.stack([own.ravel(), peers.ravel()], axis=1)
@@ -87,16 +87,16 @@ def test_it_sends_more_than_two_parts_where_the_link_turns_out_faster_than_it_se
     assert beside_a_peer(program) > 0.4
 
 
-def test_the_result_of_a_peer_that_trains_on_has_more_than_the_bases_have_shown():
-    """They show about a seventh of these steps. The estimate of the mean follows a flow in part."""
+def test_it_does_not_wait_for_a_peer_that_it_cannot_call():
+    def program(swarm, _):
+        node = swarm._session.thread.node
+        swarm.sync()
+        node.peers.reachability.cannot_be_called = lambda: set(node.initiator.neighbours())
+        began = node.clock()
+        swarm.close()
+        assert node.clock() - began < 3
 
-    def peers_end(swarm, weights):
-        *_, peers = first_weights_and_ways(weights.shape)
-        for _ in range(10 * STEPS):
-            weights = swarm.mix(weights + 0.1 * peers)
-        return swarm.result()
-
-    assert beside_a_peer(lambda *_: None, peers_end=peers_end) > 0.25
+    beside_a_peer(program)
 
 
 def test_sync_waits_for_exchanges_of_its_own_while_that_of_a_cycle_awaits_its_turn():

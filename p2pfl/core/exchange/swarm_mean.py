@@ -51,8 +51,7 @@ class SwarmMean:
         weights: m, (d,) float32, changed in place; None until the node has mixed.
         age: that of the own model at the latest flow.
         models_seen: how many times flows have covered the model.
-        full_models_seen: the same without flows of low rank, since the node's start.
-        is_in_parts: whether the latest flow covered only a part, or only some directions.
+        is_in_parts: whether the latest flow covered only a part.
         missed_steps: how many it may still lack of those that x gained between two flows, alone or
             by a catch-up. One flow does not bring them in, and that with a relay shows none of x.
     """
@@ -61,7 +60,6 @@ class SwarmMean:
         self.weights = weights
         self.age = 0 if weights is None else age
         self.models_seen = models_seen
-        self.full_models_seen = 0.0
         self.is_in_parts = False
         self.missed_steps = 0.0
         self._lag = self._lean = 0.0
@@ -106,10 +104,8 @@ class SwarmMean:
         mean = values_of(self.weights, part) if part else self.weights
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON)
         self.models_seen += own.size / x.size
-        if shapes is None:
-            self.full_models_seen += own.size / x.size
         self.missed_steps = max(self.missed_steps * (1 - own.size / x.size / _HORIZON), gained)
-        self.is_in_parts = own.size < x.size or shapes is not None
+        self.is_in_parts = own.size < x.size
         has_learnt, self.age = age > self.age, age
         self._renew_outdated(self.weights, x, part, horizon)
         far = reach * _LOW_RANK_REACH if shapes else reach
