@@ -268,8 +268,8 @@ class LinkPolicy:
         """As `on_payload`, for an exchange that the budget chose.
 
         It may be so short that the latency or the processors explain its time. Then it shows only
-        that the link can do at least so much. The processors work on the whole model for a few
-        bytes, so that bound is no first estimate: it would make any link seem slow.
+        that the link can do at least so much. Where the processors work on a large model for a few
+        bytes, that bound is no first estimate: it would make any link seem slow.
         """
         link = self._times.of(peer)
         link.whole.on_reply(seconds)
@@ -278,7 +278,7 @@ class LinkPolicy:
         is_held_up = seconds <= _CPU_MARGIN * cpu_s or is_due_to_stalls(seconds, stalled_s)
         link.is_measured = seconds > max(2 * link.latency_s, _MEASURABLE_S) and not is_held_up
         known_rate = link.rate if link.rates else self._latest_rate
-        if is_held_up and not known_rate:
+        if is_held_up and not known_rate and self._size > LARGE_VALUES:
             return
         self._is_untried = False
         if link.is_measured or nbytes > seconds * known_rate:

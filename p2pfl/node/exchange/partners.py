@@ -210,9 +210,7 @@ class Partners:
         free = self.unsuspected()
         avoided = self.backoff_until.keys() | self.rpc.state.open_exchanges.busy_peers()
         avoided |= without
-        if self.rpc.throttle.plan is None:
-            avoided |= self.rpc.peers.metered.keys() - self.rpc.peers.reachability.hosts.keys()
-        avoided |= self.rpc.peers.reachability.cannot_be_called()
+        avoided |= self._never_called()
         if avoided:
             free = tuple([peer for peer in free if peer not in avoided])
         if self.rpc.trust.reputation.has_faults:
@@ -232,8 +230,17 @@ class Partners:
         return peer
 
     def has_one_free_by(self, time: float) -> bool:
-        """Whether some neighbour is not suspected, and no longer backed off at this time."""
-        return any(self.backoff_until.get(peer, -math.inf) < time for peer in self.unsuspected())
+        """Whether some neighbour can be called, and is no longer backed off at this time."""
+        called = set(self.unsuspected()) - self._never_called()
+        return any(self.backoff_until.get(peer, -math.inf) < time for peer in called)
+
+    def _never_called(self) -> Set[str]:
+        """Return the peers that begin all exchanges themselves."""
+        peers = self.rpc.peers
+        unreachable = peers.reachability.cannot_be_called()
+        if self.rpc.throttle.plan is None and peers.metered:
+            return (peers.metered.keys() - peers.reachability.hosts.keys()) | unreachable
+        return unreachable
 
     def _checked(self, peer: object) -> str | None:
         if peer is not None and not (isinstance(peer, str) and peer in self._offered):

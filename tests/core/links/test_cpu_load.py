@@ -60,6 +60,12 @@ def test_a_first_exchange_of_low_rank_that_was_held_up_gives_the_link_no_rate(lo
     assert link.policy.choose("peer", 0.2, None).codec == "float32"
 
 
+def test_with_a_small_model_it_does_since_an_uncompressed_part_would_jam_a_thin_line():
+    link = Link(100_000, BUSY, BUSY)
+    link.policy.on_budgeted("peer", 10_000, 0.1, 0.0)
+    assert link.policy.choose("peer", 0.2, None).codec == "near"
+
+
 def test_a_node_claims_no_slow_line_for_a_transfer_that_busy_processors_explain():
     link = Link(20_000_000, BUSY, BUSY)
     link.policy.on_initiated(0.0)
