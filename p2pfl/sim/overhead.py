@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Encoded
+from p2pfl.core.durations import Stopwatch
 from p2pfl.core.links.budget import RANK
 from p2pfl.core.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
 from p2pfl.node import Node
@@ -58,6 +59,8 @@ class Overhead:
         self._cycle_s = update_s + hand_over_s + rest_s
         self._timed_of_cycle_s = update_s + hand_over_s * node.learner.is_loop
         self._owed_s = self._timed_s = 0.0
+        if (cues := node.learner.cues) is not None and not node.learner.is_loop:
+            cues.work = Stopwatch()  # a task's own reads this machine's clock, so no run repeats
 
     def on_cycle(self) -> None:
         """The learner has handed an update over."""
