@@ -30,9 +30,9 @@ def matmul[T: np.floating](a: NDArray[T], b: NDArray[T]) -> NDArray[T]:
             np.matmul(a[whole:], b, out=out[whole:])
         return out
     if inner > columns:
-        return matmul(a[:, : inner // 2], b[: inner // 2]) + matmul(
-            a[:, inner // 2 :], b[inner // 2 :]
-        )
+        product = matmul(a[:, : inner // 2], b[: inner // 2])
+        product += matmul(a[:, inner // 2 :], b[inner // 2 :])
+        return product
     out = np.empty((rows, columns), a.dtype)
     for at in chunks(columns, max(_ONE_THREAD // (rows * inner) // 16, 1) * 16):
         np.matmul(a, b[:, at], out=out[:, at])
