@@ -20,6 +20,7 @@ IN_THE_SLOW_TIER = {
     "0.15": set(),
     "0.16": set(),
     "0.17": set(),
+    "0.18": set(),
 }
 """Of the slow tests that repeat per release, these cover a format that the release has changed."""
 
@@ -42,8 +43,9 @@ def release(request, tmp_path, monkeypatch):
     here = json.dumps(f"{folder}{os.sep}").strip('"').encode()
     for file in folder.rglob("*.json"):
         file.write_bytes(file.read_bytes().replace(b"$HERE/", here))
-    for key in folder.rglob("*.key"):
-        key.chmod(0o600)
+    for pattern in "*.key", "*keyring.json", ".code-*":
+        for secret in folder.rglob(pattern):
+            secret.chmod(0o600)  # git keeps no mode
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     return request.param

@@ -30,7 +30,7 @@ torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-RELEASE = "0.17"
+RELEASE = "0.18"
 MANUAL = pinned(HERE / RELEASE / "manual.txt")
 KINDS = {
     # The first has no call of p2pfl. The second needs the files of a whole roster of sites.

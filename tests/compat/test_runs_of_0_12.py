@@ -16,7 +16,7 @@ from tests.compat.test_epochs_of_0_9 import members
 from tests.compat.test_results import assert_kept
 
 pytestmark = pytest.mark.parametrize(
-    "release", ["0.12", "0.13", "0.14", "0.15", "0.16", "0.17"], indirect=True
+    "release", ["0.12", "0.13", "0.14", "0.15", "0.16", "0.17", "0.18"], indirect=True
 )
 
 
