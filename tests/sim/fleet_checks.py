@@ -300,10 +300,7 @@ class Checks:
     def _check_kept(self, host, status):
         if (named := status.get("replaced")) and named["model"] not in host.disk.models:
             self.fail(f"d{host.place} advises `{named['command']}`, but lacks that model")
-        # 0.17 may keep an estimate of the mean that lacks its latest training, which others have
-        keepers = self._seen if host.place in self._kinds.older else [host]
-        files = [file for one in keepers for file in one.disk.models.values()]
-        kept = [updates_in(file.saved.weights) for file in files]
+        kept = [updates_in(file.saved.weights) for file in host.disk.models.values()]
         owed, self.memory[host].owed = self.memory[host].owed, []
         replaced = [one.provenance for one in host.disk.listing().models if one.reason == REPLACED]
         for at, lost, steps in owed:

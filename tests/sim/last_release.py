@@ -15,29 +15,14 @@ from functools import cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 
-COMMIT = "9b450e07"
-"""Release 0.17.0."""
+COMMIT = "8d5f6b92"
+"""Release 0.18.0."""
 TODAY, LAST = "p2pfl", "p2pfl_last"
 _SHARED = re.compile(
-    r"(config|errors|ports|support|lan|learning|dashboard|sim"
-    r"|core\.(codecs|cycle\.cues|events|exchange\.mixing|parameters|wire(?!\.capabilities))"
-    r"|core\.results\.(?!origin|restoring)\w+)(\.|$)"
+    r"(config|errors|ports|support|lan|machine|storage|topology_files|learning|dashboard|sim"
+    r"|core\.(codecs|cycle\.cues|events|parameters(?!\.initial)|wire(?!\.capabilities))"
+    r"|core\.results\.(?!origin|experiment)\w+)(\.|$)"
 )
-_MOVED = {
-    "p2pfl.lan.storage": "p2pfl.storage",
-    "p2pfl.lan.topology_files": "p2pfl.topology_files",
-    "p2pfl.lan.device": "p2pfl.machine.device",
-    "p2pfl.lan.worker": "p2pfl.machine.worker",
-    "p2pfl.lan import device": "p2pfl.machine import device",
-    "_imports.install()": "",  # its import hook would change today's modules
-    "node.announcements.items()": "()",  # it looks for nodes of 0.3, which no world has
-    "    Moments,\n": "",
-    "    SwapMoments,\n": "",
-    ", SwapMoments\n": "\n",
-}
-"""What to replace in its sources, so that they find the shared modules where those are today."""
-_GONE = {name: type(name, (), {}) for name in ("Moments", "SwapMoments")}
-"""Messages that it names, but sends only to peers that announce them, as today's do not."""
 
 
 @cache
@@ -69,14 +54,11 @@ def commands(package, name):
     return module(package, homes[name])
 
 
-def node_of(package, *, mode, **arguments):
-    """Build a node from today's arguments; one of the last release chooses its mode itself."""
-    if package == TODAY:
-        return module(package, "node").Node(mode=mode, **arguments)
-    node = module(package, "node").Node(**arguments)
-    if node.keeper is not None:  # where the world and the checks look for it
-        node.member_record = node.keeper.shared.record
-    return node
+def node_of(package, **arguments):
+    """Build a node from today's arguments; one of the last release chooses among its own modes."""
+    if package == LAST:
+        arguments["mode"] = module(LAST, "modes").choose_mode
+    return module(package, "node").Node(**arguments)
 
 
 class _Importer:
@@ -102,9 +84,6 @@ class _Importer:
             sys.modules[made.__name__] = module(TODAY, inner)
             return
         source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
-        for old, new in _MOVED.items():
-            source = source.replace(old, new)
-        vars(made).update(_GONE)
         exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
         if inner == "core.results.origin":  # its rules are its own, but a checkpoint holds this
             made.Origin = module(TODAY, inner).Origin

@@ -121,13 +121,11 @@ async def test_a_neighbour_that_does_not_announce_low_rank_rules_it_out(swarm, p
 
 @pytest.mark.slow
 @virtual(**THIN)
-async def test_nodes_of_the_last_release_get_the_usual_exchanges_and_the_sum_is_kept(
-    swarm, monkeypatch
-):
+async def test_nodes_of_the_last_release_mix_with_ours_and_the_sum_is_kept(swarm, monkeypatch):
     if not last_release.is_available():
         pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
     options = {"gossip": {"catch_up_ratio": 0.0}}
-    anna, boris = ours = two(swarm, **options)
+    ours = two(swarm, **options)
     monkeypatch.setattr("tests.node.swarm.Node", partial(last_release.node_of, last_release.LAST))
     older = [start(swarm, name, **options) for name in ("c3", "d4")]
     nodes = [*ours, *older]
@@ -135,10 +133,8 @@ async def test_nodes_of_the_last_release_get_the_usual_exchanges_and_the_sum_is_
     for node in nodes:
         node.state.can_initiate = lambda: False
     await asyncio.sleep(3)
-    assert share_of_low_rank(anna.transport.codecs(boris.id)) == 0
     for new, old in product(ours, older):
-        assert share_of_low_rank(new.transport.codecs(old.id)) == 0
-        assert share_of_low_rank(old.transport.codecs(new.id)) == 0
+        assert new.transport.codecs(old.id) and old.transport.codecs(new.id)
     now = asyncio.get_running_loop().time()
     for node in nodes:
         counters = node.recorder.counters
