@@ -357,3 +357,37 @@ def test_a_call_is_timed_on_the_given_package_and_only_if_it_works(load, tmp_pat
 
 def test_the_timed_exchange_of_low_rank_has_fewer_bytes_than_one_in_the_near_codec(load):
     assert 0 < load("low_rank").measure(70, 1, 1)["ratio of bytes"] < 0.5
+
+
+def test_flower_gets_every_round_that_steps_and_bytes_leave_time_for(load):
+    rounds, case = load("_peers.rounds"), load("_peers.cases").CASES["convnet-20"]
+    broadcast_s = 4 * 813_354 * 32 / 20e6
+    assert rounds.plan(case, 5) == pytest.approx((4, (60 - 7 * broadcast_s) / 4))
+    assert rounds.plan(case, 0.01).rounds == 6
+    assert rounds.plan(case, 500) == pytest.approx((1, 60 - broadcast_s))
+    assert sum(rounds.steps_in(number, 1.0, 0.4) for number in range(1, 11)) == 25
+
+
+def test_gossips_share_is_its_time_to_the_best_score_of_flowers_best_settings(load):
+    def seeds(*curve):
+        return [{"curve": curve, "steps": 0}]
+
+    races = {
+        "flower (1 s)": seeds((30, 2.5), (60, 2.4)),
+        "flower (2 s)": seeds((30, 2.0), (63, 2.1)),
+        "gossip": seeds((10, 2.05), (15, 1.9), (60, 1.5)),
+        "alone": seeds((60, 3.0)),
+    }
+    rows = load("peers").rows_over_time(load("_peers.cases").CASES["transformer-20"], races)
+    assert [row["share"] for row in rows] == [None, None, "0.25", "never"]
+
+
+@pytest.mark.slow
+@needs_netns
+def test_real_nodes_race_and_their_figures_are_kept(tmp_path):
+    results = tmp_path / "results.jsonl"
+    line = "peers.py transformer-100 --runners gossip --seconds 2 --json --results"
+    printed = subprocess.check_output([sys.executable, *line.split(), results], cwd=BENCHMARKS)
+    (row,) = json.loads(printed.splitlines()[-1])["transformer-100"]
+    assert 0 < row["best"] < 6  # an untrained model has 5.6
+    assert len(results.read_text().splitlines()) == 1
