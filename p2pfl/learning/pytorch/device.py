@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from p2pfl.errors import ConfigError, OutOfMemoryError, is_out_of_memory, lack_of_memory
 from p2pfl.learning.data.loader import map_tensors, rows_of, targets_of
+from p2pfl.learning.device_generators import device_states, seed_devices, set_device_states
 from p2pfl.learning.validation import IGNORED
 
 log = logging.getLogger(__name__)
@@ -258,16 +259,24 @@ def _labels(batch: Any) -> int:
 
 @contextmanager
 def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
-    """Seed torch's generators inside the block, and restore that of the CPU afterwards.
+    """Seed torch's generators inside the block, and restore them, since the seed may be secret.
 
     `torch.random.fork_rng` does the same, but looks for accelerators and costs as much as a step.
+
+    Args:
+        device: if it is an accelerator, its generators are seeded too.
     """
-    state = torch.default_generator.get_state()
+    is_accelerated = device is not None and device.type not in ("cpu", "meta")
+    state, of_devices = (
+        torch.default_generator.get_state(),
+        device_states() if is_accelerated else (),
+    )
     torch.default_generator.manual_seed(seed)
-    if device is not None and device.type not in ("cpu", "meta"):
-        backend = getattr(torch, device.type)
-        getattr(backend, "manual_seed_all", backend.manual_seed)(seed)
+    if is_accelerated:
+        seed_devices(seed)
     try:
         yield
     finally:
         torch.default_generator.set_state(state)
+        if is_accelerated:
+            set_device_states(of_devices)

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import logging
 import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -26,6 +28,7 @@ from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.pytorch.clipping import ClippedTotal
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
+from p2pfl.learning.seeding import changing_states
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
 
@@ -49,6 +52,24 @@ def check_layers(module: nn.Module) -> None:
             )
         if getattr(layer, "max_norm", None) is not None:
             raise TaskError(f"layer '{name}' has max_norm, which reveals the rows that records use")
+
+
+@contextmanager
+def _differentiable_rnns(module: nn.Module) -> Iterator[None]:
+    """Run recurrent layers that are in eval mode as in training, without their dropout.
+
+    That computes the same. But cuDNN has no backward pass in eval mode, so every record would fail
+    and count as zero, and the budget would be spent on noise alone.
+    """
+    layers = (one for one in module.modules() if isinstance(one, nn.RNNBase))
+    dropouts = {one: one.dropout for one in layers if not one.training}
+    try:
+        for layer in dropouts:
+            layer.training, layer.dropout = True, 0.0
+        yield
+    finally:
+        for layer, dropout in dropouts.items():
+            layer.training, layer.dropout = False, dropout
 
 
 class _Loss(nn.Module):
@@ -102,13 +123,17 @@ class PrivateBackward:
             self._at_once = 1
         state = dict(module.named_buffers()) | self._trained
         before = {name: tensor.detach().clone() for name, tensor in state.items()}
-        with user_errors("the gradient of a single record", task.path):
+        with (
+            user_errors("the gradient of a single record", task.path),
+            _differentiable_rnns(module),
+        ):
             self._new_total(1.0).add(self._one(loader, 0))
         for name, tensor in (dict(module.named_buffers()) | self._trained).items():
             if name in before and not torch.equal(tensor, before[name]):
                 raise TaskError(f"'{name}' changes in the forward pass, which no noise covers")
         try:
-            self._gradients(loader, np.zeros(1, np.intp))
+            with _differentiable_rnns(module):
+                self._gradients(loader, np.zeros(1, np.intp))
         except Exception:  # any operation of any library may lack a rule for vmap
             self._at_once = 1
 
@@ -116,9 +141,11 @@ class PrivateBackward:
         """Charge one step and set the gradients; return 0, since the loss is not private."""
         check_layers(self._loss.module)
         with (
+            changing_states,  # or a thread that reloads data could replace the device's secret seed
             seeded(self._mechanism.seed(), self._device.device),
             self._mechanism.secret_draws(),
             torch.enable_grad(),
+            _differentiable_rnns(self._loss),
         ):
             gradient = self._mechanism.gradient(partial(self.clipped_sum, loader))
         parts = torch.from_numpy(gradient).split_with_sizes(self._sizes)
