@@ -21,6 +21,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from p2pfl.learning.device_generators import (
+    DeviceStates,
+    device_states,
+    seed_devices,
+    set_device_states,
+)
+
 changing_states = threading.RLock()
 """Held to replace the states. A private step holds it throughout, so that its own stay secret."""
 
@@ -53,24 +60,34 @@ class Generators:
         of_python = random.Random(self._derived).getstate()  # nosec B311 # no secret
         of_default = np.random.PCG64([seed, self._derived]).state
         self._states = _States(of_python, bits, bits.state, of_default, None)
+        self._of_devices: DeviceStates = ()
 
     @contextmanager
-    def in_use(self) -> Iterator[None]:
-        """Let the block draw from these states."""
+    def in_use(self, *, with_devices: bool = False) -> Iterator[None]:
+        """Let the block draw from these states.
+
+        Args:
+            with_devices: on an accelerator too. Steps need not ask, since they seed it themselves.
+        """
         with changing_states:
-            others = _States.current()
+            others, of_devices = _States.current(), device_states() if with_devices else ()
             self._states.install()
             if self._states.torch is None and (generator := _torch_generator()):
                 generator.manual_seed(self._derived)
+            if with_devices:
+                set_device_states(self._of_devices)
         try:
             yield
         finally:
             with changing_states:
                 self._states = _States.current()
                 others.install()
+                if with_devices:
+                    self._of_devices = device_states()
+                    set_device_states(of_devices)
 
     @contextmanager
-    def loading(self) -> Iterator[None]:
+    def loading(self, *, with_devices: bool = True) -> Iterator[None]:
         """As `in_use`, for code that may be the first to import torch, or make generators."""
         from p2pfl.learning.import_hook import import_hook
 
@@ -79,7 +96,7 @@ class Generators:
             _numpy.default_rng = _default_rng
         token = _is_loading.set(True)
         try:
-            with import_hook(self._find_torch), self.in_use():
+            with import_hook(self._find_torch), self.in_use(with_devices=with_devices):
                 yield
         finally:
             _is_loading.reset(token)
@@ -96,19 +113,21 @@ class Generators:
             del loader.exec_module
             loader.exec_module(module)
             module.default_generator.manual_seed(self._derived)
+            seed_devices(self._derived)
 
         loader.exec_module = execute_and_seed
         return spec
 
-    def peek(self) -> tuple[float, ...]:
-        """The next number of each generator, by which states can be compared."""
+    def peek(self) -> tuple[object, ...]:
+        """The next number of each generator, or its state, by which states can be compared."""
         states = self._states
-        with self.in_use():
+        with self.in_use(with_devices=bool(device_states())):
+            of_devices = [one.numpy().tobytes() for one in device_states()]
             of_torch = 0.0
             if _torch_generator():
                 of_torch = float(sys.modules["torch"].rand(1, device="cpu"))
             of_numpy = _numpy.random(), default_bits.random_raw()
-            found = random.random(), *of_numpy, of_torch  # nosec B311 # no secret
+            found = random.random(), *of_numpy, of_torch, of_devices  # nosec B311 # no secret
         self._states = states
         return found
 
@@ -118,7 +137,7 @@ class Generators:
         with self.in_use():
             generator = _torch_generator()
             is_torch_ours = generator is None or generator.initial_seed() == self._derived
-            are_ours = True, not _has_task_seeded_numpy(), True, is_torch_ours
+            are_ours = True, not _has_task_seeded_numpy(), True, is_torch_ours, is_torch_ours
         pairs = zip(are_ours, self.peek(), Generators(self.seed).peek(), strict=True)
         return any(is_ours and now != first for is_ours, now, first in pairs)
 
@@ -130,7 +149,7 @@ class Untouched(Generators):
         super().__init__(0)
 
     @contextmanager
-    def in_use(self) -> Iterator[None]:
+    def in_use(self, *, with_devices: bool = False) -> Iterator[None]:
         """Let the block draw from the process's own states."""
         yield
 

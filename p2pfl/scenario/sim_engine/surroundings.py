@@ -52,7 +52,11 @@ class Surroundings:
         outer = _read()
         _write(self._values, outer)
         try:
-            with self._modules.in_use(), self._stand_ins.in_use(), self._generators.loading():
+            with (
+                self._modules.in_use(),
+                self._stand_ins.in_use(),
+                self._generators.loading(with_devices=False),  # too slow for every turn
+            ):
                 yield
         finally:
             self._values = _read()
