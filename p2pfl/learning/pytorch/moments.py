@@ -19,6 +19,7 @@ from p2pfl.learning.pytorch.arrays import (
     is_dense,
     is_quantized,
     is_viewable,
+    overwrite,
     to_arrays,
 )
 from p2pfl.learning.validation import describe
@@ -97,7 +98,11 @@ class Moments:
 
 
 def restore_moments(optimizer: Any, state: State) -> None:
-    """Load saved moments, if they fit; the optimizer keeps its present hyperparameters."""
+    """Load saved moments, if they fit.
+
+    The optimizer keeps its groups, and the tensors of the moments that it has already. A script or
+    its CUDA graph may hold them, or a rate that is a tensor, and torch would put copies in place.
+    """
     arrays = with_prefix(state, OPTIMIZER)
     if not arrays:
         return
@@ -110,8 +115,37 @@ def restore_moments(optimizer: Any, state: State) -> None:
         return
     # bfloat16 is stored as float32 and must be cast back, which newer torch wants to be told
     preserve_dtype = getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)
+    own_groups, held = [*optimizer.param_groups], dict(getattr(optimizer, "state", {}))
     with preserve_dtype(False):
         optimizer.load_state_dict(optimizer.state_dict() | {"state": decode(moments, arrays)})
+    optimizer.param_groups[:] = own_groups  # in place, since a wrapper may share the list
+    for parameter, loaded in getattr(optimizer, "state", {}).items():
+        if isinstance(parameter, Tensor) and isinstance(loaded, dict):
+            for key, moment in loaded.items():
+                loaded[key] = _placed(moment, held.get(parameter, {}).get(key), parameter)
+
+
+def _placed(moment: Any, earlier: Any, parameter: Tensor) -> Any:
+    """Return a loaded moment in the memory of the earlier one, or else in its parameter's format.
+
+    A fused optimizer pairs the values of both by their addresses, also in channels last.
+    """
+    if not _is_plain(moment):
+        return moment
+    if _is_plain(earlier) and _kind(earlier) == _kind(moment):
+        overwrite(earlier.detach(), moment)
+        return earlier
+    if moment.shape == parameter.shape and moment.stride() != parameter.stride():
+        return torch.empty_like(parameter, dtype=moment.dtype, device=moment.device).copy_(moment)
+    return moment
+
+
+def _is_plain(value: Any) -> bool:
+    return type(value) is Tensor and is_dense(value)
+
+
+def _kind(tensor: Tensor) -> tuple[Any, ...]:
+    return tensor.shape, tensor.dtype, tensor.device
 
 
 def _signature(optimizer: Any) -> list[Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from p2pfl.learning.pytorch.arrays import is_dense
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
 from p2pfl.learning.pytorch.optimizer import unwrapped
 from p2pfl.learning.pytorch.tensors import placement
@@ -61,7 +62,7 @@ def _restore_again_if_moved(optimizer: Any, saved: State) -> None:
     if not (hasattr(inner, "register_step_pre_hook") and optimizer.state):
         return
     parameters = [one for group in optimizer.param_groups for one in group["params"]]
-    placed = placement(parameters)
+    placed = _storage(parameters)
     pending = [(optimizer.state, saved)]
 
     def before_step(stepping: Any, *_: Any) -> None:
@@ -69,13 +70,16 @@ def _restore_again_if_moved(optimizer: Any, saved: State) -> None:
             return
         restored, arrays = pending.pop()
         # a program that has loaded or cleared the moments since then keeps its own
-        if restored and stepping.state is restored and placement(parameters) != placed:
-            groups = stepping.param_groups
+        if restored and stepping.state is restored and _storage(parameters) != placed:
             restored.clear()
             restore_moments(optimizer, arrays)
-            stepping.param_groups = groups  # loading copies them, and the program may hold one
 
     inner.register_step_pre_hook(before_step)
+
+
+def _storage(parameters: Sequence[Any]) -> object:
+    """Their devices, types and memory formats."""
+    return placement(parameters), [one.is_contiguous() for one in parameters if is_dense(one)]
 
 
 def _prefix(number: int) -> str:
