@@ -21,11 +21,16 @@ from p2pfl.learning.pytorch.weights import ModuleWeights
 
 
 class _Piece(NamedTuple):
-    """A view of the moments of the tile at this place in a list."""
+    """The moments of the tile at this place in a list; `rows` is a view of those that it is in."""
 
     place: int
-    second: Tensor
+    rows: Tensor
+    columns: slice
     bias_correction: float
+
+    def matrix(self) -> Tensor:
+        """Return the rows, each flat; that is a copy in a memory format such as channels last."""
+        return self.rows.reshape(len(self.rows), -1)
 
 
 class AdamMoments:
@@ -45,8 +50,9 @@ class AdamMoments:
         """Return the bias-corrected means; NaN for parameters that have no moments."""
         out = np.full(sum(tile.size for tile in tiles), np.nan, np.float32)
         parts, pieces = split(out, tiles), list(self._pieces(tiles))
+        seconds = (one.matrix()[:, one.columns] for one in pieces)
         sums = bus.download(
-            [one.second.sum(axis, dtype=torch.float32) for one in pieces for axis in (1, 0)]
+            [one.sum(axis, dtype=torch.float32) for one in seconds for axis in (1, 0)]
         )
         for piece, rows, columns in zip(pieces, sums[::2], sums[1::2], strict=True):
             parts[piece.place][: rows.size] = rows / (columns.size * piece.bias_correction)
@@ -57,12 +63,15 @@ class AdamMoments:
         """Leave out the parameters that have no moments."""
         pieces = list(self._pieces(tiles))
         sizes = [n for tile in tiles for n in (tile.height, tile.size - tile.height)]
-        kinds = {(one.second.device, one.second.dtype) for one in pieces}
+        kinds = {(one.rows.device, one.rows.dtype) for one in pieces}
         on = {kind: torch.split(torch.from_numpy(factors).to(*kind), sizes) for kind in kinds}
-        for place, second, bias_correction in pieces:
-            rows, columns = on[second.device, second.dtype][2 * place : 2 * place + 2]
-            share = shares[place]
-            second.addr_(rows, columns, beta=1 - share, alpha=share * bias_correction)
+        for piece in pieces:
+            place, matrix = piece.place, piece.matrix()
+            rows, columns = on[matrix.device, matrix.dtype][2 * place : 2 * place + 2]
+            share, second = shares[place], matrix[:, piece.columns]
+            second.addr_(rows, columns, beta=1 - share, alpha=share * piece.bias_correction)
+            if matrix.data_ptr() != piece.rows.data_ptr():
+                piece.rows.copy_(matrix.view(piece.rows.shape))
 
     def _pieces(self, tiles: Sequence[Tile]) -> Iterator[_Piece]:
         owners = {
@@ -79,15 +88,15 @@ class AdamMoments:
             first, second = state.get("exp_avg"), state.get("exp_avg_sq")
             is_dense = _is_dense(first, parameter) and _is_dense(second, parameter)
             if is_dense and second.numel() and "betas" in group:
-                matrix = second.detach().view(len(second) if second.ndim else 1, -1)
+                rows = (second.detach() if second.ndim else second.detach()[None])[tile.rows]
                 count = state.get("step", group.get("step", 0))
-                found.append((place, matrix[tile.rows, tile.columns], group["betas"][1], count))
+                found.append((place, rows, group["betas"][1], count))
         # a fused optimizer counts its steps on the accelerator, where each read would wait
         far = [count for *_, count in found if isinstance(count, Tensor) and not count.is_cpu]
         counts = {id(one): count.item() for one, count in zip(far, bus.download(far), strict=True)}
-        for place, second, beta, count in found:
+        for place, rows, beta, count in found:
             if steps := float(counts.get(id(count), count)):
-                yield _Piece(place, second, 1 - float(beta) ** steps)
+                yield _Piece(place, rows, tiles[place].columns, 1 - float(beta) ** steps)
 
 
 def shared_moments(
@@ -101,10 +110,10 @@ def shared_moments(
 
 
 def _is_dense(moment: Any, parameter: Tensor) -> bool:
-    """False for factored and quantized moments, and for memory formats such as channels last."""
+    """False for factored and quantized moments."""
     return (
         type(moment) is Tensor
         and moment.shape == parameter.shape
         and moment.is_floating_point()
-        and moment.is_contiguous()
+        and moment.layout == torch.strided
     )
