@@ -13,7 +13,7 @@ Private heads: Arivazhagan et al., arXiv:1912.00818. Private norms: Li et al., a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import islice
 
 import numpy as np
@@ -197,7 +197,7 @@ class ModuleWeights:
     @torch.no_grad()
     def write(self, vector: Vector, *, read_back: bool = False) -> None:
         """Set the shared values from (d,) float32; `read_back` rounds it to what the module has."""
-        with unmerged(self._adapters):
+        with self.writing():
             for name, view in self._each(vector):
                 tensor = self[name.removesuffix(SQRT)]
                 stored = _stored(name, view, tensor.dtype)
@@ -222,7 +222,7 @@ class ModuleWeights:
     @torch.no_grad()
     def redo(self, edits: Mapping[str, Tensor]) -> None:
         """Add `edits` to the shared parameters."""
-        with unmerged(self._adapters):
+        with self.writing():
             for name, move in edits.items():
                 self[name].add_(move.to(self[name]))
 
@@ -248,13 +248,13 @@ class ModuleWeights:
     @contextmanager
     def using_private(self, state: State) -> Iterator[None]:
         """Give the model the private values of a `state` for the length of the block."""
-        with unmerged(self._adapters):
+        with self.writing():
             own = self._local.state()
             self._local.restore(state)
         try:
             yield
         finally:
-            with unmerged(self._adapters):
+            with self.writing():
                 self._local.restore(own)
 
     def on_shown(self) -> None:
@@ -278,7 +278,7 @@ class ModuleWeights:
                 written = {n: self[n].detach().clone() for n in now if now[n] != shown.get(n)}
         yield
         if written:
-            with unmerged(self._adapters):
+            with self.writing():
                 for name, value in written.items():
                     self._tensors.assign(name, value)
 
@@ -296,21 +296,21 @@ class ModuleWeights:
             for at, slab in self._slabs():  # the CPU widens each part for a moment, as it adds it
                 part = halves[at].view(slab.shape)
                 parameters.append(slab)
-                parts.append(part if slab.is_cpu else part.float().to(slab.device))
+                parts.append(part if slab.is_cpu else part.to(slab.device).float())
         else:
             views = self._views(direction)
             parameters = [self[name].detach() for name in self._trained]
             parts = [views[name].to(self[name].device) for name in self._trained]
 
         def descend(rate: float) -> None:
-            with unmerged(self._adapters):
+            with self.writing():
                 torch._foreach_add_(parameters, parts, alpha=-rate)
 
         return descend
 
     def move(self, change: Callable[[slice], Vector], where: Callable[[slice], bool]) -> None:
         """Add to the shared parameters what `change` returns for some slices of their values."""
-        with unmerged(self._adapters):
+        with self.writing():
             for at, slab in self._slabs():
                 if where(at):
                     slab.add_(torch.from_numpy(change(at)).view(slab.shape).to(slab.device))
@@ -349,9 +349,15 @@ class ModuleWeights:
             tensor = self[entry.name.removesuffix(SQRT)].detach().cpu().float()
             yield as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel()
 
-    def writing(self) -> AbstractContextManager[None]:
-        """Give a block in which the shared `parameters` may be changed directly."""
-        return unmerged(self._adapters)
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Give a block in which the module's tensors may be changed directly."""
+        try:
+            with unmerged(self._adapters):
+                yield
+        finally:
+            # an autocast around this call would go on with its casts of the earlier weights
+            torch.clear_autocast_cache()
 
     @property
     def is_flat(self) -> bool:
@@ -422,7 +428,7 @@ class ModuleWeights:
         """
         saved = saved_settings(state)
         self._settings.check(saved)
-        with unmerged(self._adapters):
+        with self.writing():
             self._local.restore(state)
         self._settings.resume(saved)
 
