@@ -20,7 +20,7 @@ BYPASSED = (
     "the members' BatchNorm statistics differ, but a layer runs where it cannot be corrected, as "
     "in TorchScript, torch.func, a compiled subclass or a kernel of its own, so the result may "
     "score poorly; try train.freeze_batchnorm = true, unless that layer only belongs to an "
-    "averaged copy"
+    "averaged copy. Neither reaches a CUDA graph that the script captures, so use torch.compile"
 )
 
 

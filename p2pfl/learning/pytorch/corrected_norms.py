@@ -33,6 +33,7 @@ from torch.overrides import TorchFunctionMode
 from p2pfl.core.parameters import Vector
 from p2pfl.learning.pytorch.batch_meter import BatchMeter
 from p2pfl.learning.pytorch.bus import download, upload
+from p2pfl.learning.pytorch.graphs import is_capturing
 from p2pfl.learning.pytorch.hooks import (
     has_both_hooks,
     has_global_hooks,
@@ -275,6 +276,8 @@ def _is_traced(args: Sequence[Any]) -> bool:
         return True
     if torch.compiler.is_dynamo_compiling():
         return torch.compiler.is_exporting()
+    if is_capturing():  # a graph would go on using the correction's tensors after they are freed
+        return True
     return torch.jit.is_tracing() or any(  # type: ignore[attr-defined, no-untyped-call]
         isinstance(one, torch.fx.Proxy) or is_fake(one) or getattr(one, "is_meta", False)
         for one in args

@@ -539,7 +539,8 @@ class TorchLearner(Learner):
             is_queued = share == 1 and not result.loss.is_cpu
             if is_queued and not self._forward.is_unlabelled(result, batch):
                 torch.autograd.backward(self._device.scaler.scale(result.loss))
-                return result.loss.detach()  # it is checked at the end of the cycle
+                # it is checked at the end of the cycle, and a CUDA graph overwrites its outputs
+                return result.loss.detach().clone()
             loss = result.loss.item()
             if math.isfinite(loss):
                 scaled = self._device.scaler.scale(result.loss)

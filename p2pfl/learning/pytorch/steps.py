@@ -1,7 +1,7 @@
 """Watches the optimizers that really step a model's shared parameters.
 
 A program may make a new optimizer at any time, so one hook of torch's, for the whole process, finds
-them. Steps that are compiled or written by hand are not seen.
+them. Steps that are compiled, replayed from a CUDA graph or written by hand are not seen.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ from typing import Any, Protocol
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.hooks import RemovableHandle
+
+from p2pfl.learning.pytorch.graphs import is_capturing
 
 _watches: list[StepWatch] = []
 _lock = threading.Lock()
@@ -35,10 +37,14 @@ class StepWatch:
 
     Args:
         is_ours: whether an optimizer trains the model.
+
+    Attributes:
+        has_captured: a step was recorded in a graph, so any number of unseen ones may follow.
     """
 
     def __init__(self, is_ours: Callable[[Any], bool]) -> None:
         self.listeners: list[StepListener] = []
+        self.has_captured = False
         self._is_ours = is_ours
         self._hooks: dict[weakref.ref[Any], Sequence[RemovableHandle]] = {}
 
@@ -73,6 +79,9 @@ class StepWatch:
     def _before(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if torch.compiler.is_compiling():
             return None
+        if is_capturing():
+            self.has_captured = True
+            return None
         waiting = self.listeners.copy()
 
         def tell() -> None:
@@ -94,7 +103,7 @@ class StepWatch:
         return (args[0], forward_and_tell, *args[2:]), kwargs
 
     def _after(self, optimizer: Any, *_: Any) -> None:
-        if not torch.compiler.is_compiling():
+        if not (torch.compiler.is_compiling() or is_capturing()):
             for listener in self.listeners:
                 listener.after_step(optimizer)
 

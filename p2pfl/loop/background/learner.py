@@ -113,6 +113,7 @@ class LoopLearner(Learner):
         from p2pfl.loop.watching.contract import Contract
         from p2pfl.loop.watching.optimizers import LoopOptimizers
 
+        weights.wait()  # the node's thread reads them first, and not on the script's stream
         self.is_lean, self.norm_layers = self.layout.size > PART_VALUES, weights.norm_layers
         if self.norm_layers is not None:
             self.norm_control = NormControl(self.norm_layers)
@@ -160,6 +161,7 @@ class LoopLearner(Learner):
         self.weights.restore(state)
         if self._optimizers:
             self._optimizers.restore(state)
+        self.weights.wait()  # the script may go on in another stream than this thread's
         self._capture()
 
     def frozen(self) -> State:
@@ -204,7 +206,7 @@ class LoopLearner(Learner):
         rate = self._rate()
         self.schedule.on_steps(steps, rate)
         if loss is not None:
-            self._loss = loss.detach() if hasattr(loss, "detach") else loss
+            self._loss = kept_loss(loss)
         return rate
 
     def advance(
@@ -415,6 +417,11 @@ def as_list(optimizer: Any) -> list[Any]:
     if isinstance(optimizer, list | tuple):
         return list(optimizer)
     return [] if optimizer is None else [optimizer]
+
+
+def kept_loss(loss: Any) -> Any:
+    """Return a loss to read later; a tensor is copied, since a CUDA graph overwrites it."""
+    return loss.detach().clone() if hasattr(loss, "detach") else loss
 
 
 def _has_nan(array: NDArray[Any]) -> bool:

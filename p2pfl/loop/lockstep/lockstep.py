@@ -30,7 +30,7 @@ from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round, total_factor
 from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
-from p2pfl.loop.background.learner import LoopLearner
+from p2pfl.loop.background.learner import LoopLearner, kept_loss
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
 from p2pfl.loop.protocol import Checked, CloseCause, Loop
@@ -329,7 +329,7 @@ class LockstepLoop(Loop):
 
     def _step(self, loss: Any) -> None:
         if loss is not None:
-            self._loss = loss.detach() if hasattr(loss, "detach") else loss
+            self._loss = kept_loss(loss)
         if self.is_over or not self.steps_left:
             self._tell_once("the lockstep is over: further steps do not enter its result")
             return

@@ -67,6 +67,8 @@ class Activity:
         self._in_turn, self.stepped = self.stepped, []
         if self._first_in_batch is None:
             self._first_in_batch = self._in_turn
+        if self._contract.steps.has_captured:
+            self._sees_steps, self._weights = False, None
         if self._sees_steps is None and (self._in_turn or self._have_weights_moved()):
             self._sees_steps, self._weights = bool(self._in_turn), None
         # a step that a `GradScaler` has skipped leaves no finite gradients, and still counts

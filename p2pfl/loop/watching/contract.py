@@ -45,7 +45,6 @@ class Contract:
     Attributes:
         steps: watches the optimizers, between `begin` and `close`.
         games: is told of their steps.
-        has_seen_steps: false for steps that are all compiled, or written by hand.
 
     Raises:
         TaskError: an optimizer cannot train in a swarm.
@@ -60,7 +59,7 @@ class Contract:
     ) -> None:
         self.steps = StepWatch(self._is_ours)
         self.games = GameWatch()
-        self.has_seen_steps = False
+        self._has_seen_step = False
         self._weights = weights
         self._given = optimizers
         self._schedule = schedule
@@ -91,6 +90,11 @@ class Contract:
         """Leave the program's optimizers alone again."""
         self.steps.close()
         self.games.close()
+
+    @property
+    def has_seen_steps(self) -> bool:
+        """False for steps that are all compiled or written by hand, and once a graph has one."""
+        return self._has_seen_step and not self.steps.has_captured
 
     def optimizers(self) -> list[Any]:
         """Those that were given, and then those that have stepped; any thread may call it."""
@@ -269,7 +273,7 @@ class Contract:
     def _find_rate(self) -> None:
         if self._stepped:
             self._rate, self._stepped = mean_rate(self._stepped), []
-            self.has_seen_steps, self._unseen_steps, self._moves = True, 0, None
+            self._has_seen_step, self._unseen_steps, self._moves = True, 0, None
             return
         self._unseen_steps += 1
         if self._unseen_steps == _UNSEEN_STEPS:
