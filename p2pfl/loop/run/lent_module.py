@@ -132,6 +132,11 @@ class LentModule:
             with torch.inference_mode(False), self._weights.writing():
                 (self._mirrored or self._copied).add_offset_back()
 
+    def release(self) -> None:
+        """Free the mirror, once the run is over."""
+        self._placed = self._mirrored = None
+        self._copied.release()
+
     def show_mirror(self, common: Vector, moves: Sequence[Move]) -> Aside | None:
         """Set z aside on its device and write the common model, if there is a mirror.
 

@@ -85,5 +85,9 @@ class LentWeights:
         if self._learner.moments is not None:
             self._learner.moments.merge()
 
+    def release(self) -> None:
+        """Free what was rounded away, once the run is over."""
+        self._rounded_away = None
+
     def show_mirror(self, common: Vector, moves: Sequence[Move]) -> None:
         """See `LentModule`; a copied model has no mirror."""

@@ -122,6 +122,12 @@ class OwnSteps:
             sharing.send_at_end(is_last=is_last)
             self._end_cycle(is_thorough=True)
 
+    def release(self) -> None:
+        """Make the layers plain, and free a device's memory; a script may keep its closed swarm."""
+        self.statistics.release()
+        self._lent.release()
+        self.model.at_meeting = None
+
     def on_edit(self) -> None:
         """Take note that the script has changed the weights on purpose, and by no step."""
         self._sharing.guard.allow_next()

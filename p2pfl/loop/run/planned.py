@@ -214,7 +214,7 @@ class Lifecycle:
                 self._leave(sync=sync)
         finally:
             self.has_ended = True
-            self.own.statistics.release()
+            self.own.release()
             self._thread.stop()
 
     def _seal(self, *, sync: bool, may_raise: bool) -> None:
