@@ -19,6 +19,10 @@ from p2pfl.learning.task_type import Task
 from p2pfl.ports import Learner, Wrapper
 
 _EXTRAS = {"torch": "torch", "sklearn": "all", "mlxtend": "all"}
+_ASSERTED = (
+    "a check has failed on the GPU, here or earlier, most often for a label or an index that is "
+    "out of range; give --device cpu, which names the value and the line"
+)
 _OF_BUILT_IN_LEARNERS = (
     "learning_rate batch_size eval_batch_size weight_decay loss step optimizer scheduler clip_norm "
     "shared buffers metrics device precision"
@@ -60,6 +64,8 @@ def _reason(error: BaseException) -> str:
     if isinstance(error, SyntaxError):
         return f"{type(error).__name__}: {error.msg}"
     text = " ".join(str(error).split())
+    if "device-side assert" in text:
+        return _ASSERTED
     reason = f"{type(error).__name__}: {text}" if text else type(error).__name__
     if isinstance(error, ModuleNotFoundError) and error.name in _EXTRAS:
         reason += f"; pip install 'p2pfl-node[{_EXTRAS[error.name]}]'"
