@@ -29,7 +29,7 @@ IS_WHOLE = $(BIN)/python -c 'import pip, shlex, sys; assert sys.version_info >= 
 	sys.exit(at not in text and shlex.quote(at) not in text)' 2>/dev/null
 
 .PHONY: install demo test test-slow test-lowest test-newest test-extended check format fuzz bench docs dist clean
-.PHONY: test-part test-windows test-extended-pinned check-lint check-security check-types check-types-windows
+.PHONY: test-part test-gpu test-windows test-extended-pinned check-lint check-security check-types check-types-windows
 ifneq ($(wildcard $(STAMP) $(DEMO_STAMP)),)
 ifneq ($(shell $(IS_WHOLE) && echo whole),whole)
 .PHONY: $(STAMP) $(DEMO_STAMP)  # installed once, and broken since
@@ -118,6 +118,9 @@ SELECT_products := -m 'not extended' $(PATHS_products)
 test-part: install  ## one part of both tiers: make test-part PART=products
 	$(if $(filter $(PARTS),$(PART)),,$(error PART is '$(PART)', but must be one of: $(PARTS)))
 	$(PYTEST) $(or $(SELECT_$(PART)),$(SELECT_SLOW)) $(ARGS)
+
+test-gpu: install  ## the accelerator's tests on a CUDA GPU, in place of the stand-in
+	TEST_ON_GPU=1 $(BIN)/pytest -rs tests/accelerator $(ARGS)
 
 test-lowest:  ## the quick tests that need no torch, with the lowest versions that pyproject.toml allows
 	$(PYTHON) -m venv --clear $(LOWEST)

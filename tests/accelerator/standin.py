@@ -2,8 +2,9 @@
 
 After `install()`, `torch.accelerator` finds the device "standin". Its tensors are in the CPU's
 memory, and the CPU's kernels compute on them. Like a GPU, it refuses `.numpy()` and operands on two
-devices, and draws from a generator of its own. It has no queue, no memory limit and no rounding of
-its own, so it shows nothing about speed, memory or a real device's kernels.
+devices, and draws from a generator of its own. It has CUDA's rules for graphs and side streams,
+and cuDNN's for recurrent layers. It has no queue, no memory limit and no rounding of its own, so it
+shows nothing about speed, memory or a real device's kernels.
 
 torch cannot remove a device, so only a process that is meant to have it may install it.
 """
@@ -63,6 +64,8 @@ class StandIn(backend_registration._DummyBackendModule):
         self._generator = torch.Generator()
         self._generator.seed()
         self._usages = []
+        self._tape = self._before_capture = None
+        self._on_side_stream = self._busy_thread = None
 
     @contextmanager
     def counting(self):
@@ -72,6 +75,48 @@ class StandIn(backend_registration._DummyBackendModule):
             yield usage
         finally:
             self._usages.remove(usage)
+
+    def captured(self, work):
+        """Record the kernels of a function as a CUDA graph does; return its result and a replay."""
+        tape = self._tape = []
+        before = self._before_capture = []
+        try:
+            result = work()
+        finally:
+            self._tape = None
+            for tensor, values in reversed(before):  # recording computes nothing
+                tensor.copy_(values)
+
+        def replay():
+            for operator, args, kwargs, outputs in tape:
+                found = operator(*args, **kwargs)
+                for output, new in zip(*map(_tensors_in, (outputs, found)), strict=True):
+                    output.copy_(new)
+
+        return result, replay
+
+    def is_current_stream_capturing(self):
+        return self._tape is not None
+
+    @contextmanager
+    def side_stream(self):
+        """Refuse other threads while this one has work that it has not waited for."""
+        self._on_side_stream = threading.current_thread()
+        try:
+            yield
+        finally:
+            self._on_side_stream = self._busy_thread = None
+
+    def mem_get_info(self, device=None):
+        return 1 << 40, 1 << 40
+
+    def memory_reserved(self, device=None):
+        return 0
+
+    max_memory_allocated = memory_reserved
+
+    def get_per_process_memory_fraction(self, device=None):
+        return 1.0
 
     def manual_seed(self, seed):
         self._generator.manual_seed(seed)
@@ -98,11 +143,19 @@ class StandIn(backend_registration._DummyBackendModule):
         for name, dtype in _AUTOCAST.items():
             operator = getattr(torch.ops.aten, name).default
             aten.impl(name, partial(_autocast, operator, dtype), "AutocastPrivateUse1")
+        aten.impl("rnn_tanh.input", _rnn, "AutogradPrivateUse1")
         # `module.to` then keeps the parameters that an optimizer holds, as it does with a GPU
         for key in ("PrivateUse1", "AutogradPrivateUse1"):
             aten.impl("_has_compatible_shallow_copy_type", lambda *_: True, key)
 
     def _count(self, *, up=0, down=0, waits=False):
+        if self._tape is not None and (up or waits):
+            raise RuntimeError("operation not permitted when stream is capturing")
+        if self._on_side_stream is not None and torch._C._current_graph_task_id() < 0:
+            thread = threading.current_thread()
+            if self._busy_thread not in (None, thread):
+                raise RuntimeError(f"{thread.name} overtakes the work of {self._busy_thread.name}")
+            self._busy_thread = None if waits else thread
         for usage in self._usages:
             usage.bytes_up += up
             usage.bytes_down += down
@@ -113,14 +166,22 @@ class StandIn(backend_registration._DummyBackendModule):
     def _copy(self, source, target, non_blocking=False):
         up, down = target.nbytes * source.is_cpu, source.nbytes * target.is_cpu
         self._count(up=up, down=down, waits=target.is_cpu)
-        _alias(target, _DLPACK_CPU).copy_(_alias(source, _DLPACK_CPU))
+        self._run(torch.Tensor.copy_, _alias(target, _DLPACK_CPU), _alias(source, _DLPACK_CPU))
         return target
+
+    def _run(self, operator, /, *args, **kwargs):
+        if self._tape is None:
+            return operator(*args, **kwargs)
+        self._before_capture += [(one, one.clone()) for one in _tensors_in((args, kwargs))]
+        outputs = operator(*args, **kwargs)
+        self._tape.append((operator, args, kwargs, outputs))
+        return outputs
 
     def _kernel(self, operator, *args, **kwargs):
         """Run an operator's CPU kernel on the memory of the operands."""
         if operator.is_view or operator._opname == "set_":
             return operator.redispatch(torch._C.DispatchKeySet(_KEYS.CPU), *args, **kwargs)
-        operands = [one for one in tree_leaves((args, kwargs)) if isinstance(one, torch.Tensor)]
+        operands = _tensors_in((args, kwargs))
         self._check(operator._opname, operands)
         up = sum(one.nbytes for one in operands if one.is_cpu and one.ndim)
         self._count(up=up, waits=_makes_host_wait(operator))
@@ -150,7 +211,7 @@ class StandIn(backend_registration._DummyBackendModule):
         args, kwargs = tree_map(to_host, (args, kwargs))
         is_random = torch.Tag.nondeterministic_seeded in operator.tags
         with self._drawing() if is_random else nullcontext():
-            return tree_map_only(torch.Tensor, to_device, operator(*args, **kwargs))
+            return tree_map_only(torch.Tensor, to_device, self._run(operator, *args, **kwargs))
 
     def _check(self, name, operands):
         if name in self.missing:
@@ -180,6 +241,21 @@ def install():
     torch.UntypedStorage.clone = _clone_storage
     torch.accelerator.empty_cache = lambda: None
     return device
+
+
+def _tensors_in(tree):
+    return [one for one in tree_leaves(tree) if isinstance(one, torch.Tensor)]
+
+
+def _rnn(inputs, hidden, weights, has_biases, layers, dropout, is_training, *options):
+    def refuse(_):
+        raise RuntimeError("cudnn RNN backward can only be called in training mode")
+
+    arguments = inputs, hidden, weights, has_biases, layers, dropout, is_training, *options
+    outputs, last = torch.ops.aten.rnn_tanh.input.decompose(*arguments)
+    if outputs.requires_grad and not is_training:
+        outputs.register_hook(refuse)
+    return outputs, last
 
 
 def _clone_storage(storage):

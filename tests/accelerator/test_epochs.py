@@ -6,11 +6,12 @@ import torch
 from torch import nn
 
 from p2pfl.learning.pytorch import mirror
+from p2pfl.learning.pytorch.bus import free_bytes
 from p2pfl.updates.rules.local.author import Author
 from p2pfl.updates.rules.local.pieces import Pieces
 from p2pfl.updates.rules.model.common import CommonModel
 from p2pfl.updates.rules.model.products import Matrix
-from tests.accelerator.standin import NAME
+from tests.accelerator.gpu import IS_REAL, NAME
 from tests.loop.programs import Loops, join
 from tests.updates.slopes import check_common_steps
 from tests.updates.test_correction import check_correction
@@ -91,6 +92,8 @@ def test_steps_and_mixed_move_little_and_meetings_have_the_bits_of_a_cpu(loops, 
         a=lambda: member(device, NAME, dtype), b=lambda: member(device, "cpu", dtype)
     )
     assert seen == on_cpu
+    if IS_REAL:
+        return
     # the mean, since one step may add two of the other's updates, and the next none
     sharing = [one.bytes_up + one.bytes_down for one in used[3:] if one.bytes_down > 1000]
     assert np.mean(sharing) < 500_000, "the model has a million values"
@@ -131,10 +134,24 @@ def test_a_model_may_leave_its_device_during_the_run(loops, device):
 
 
 def test_without_room_for_a_mirror_the_model_is_copied(loops, device, monkeypatch, caplog):
-    monkeypatch.setattr(device, "mem_get_info", lambda _: (1 << 20, 1 << 30), raising=False)
+    monkeypatch.setattr(getattr(torch, NAME), "get_per_process_memory_fraction", lambda _: 1e-6)
     a, b = loops.together(a=lambda: member(device, NAME), b=lambda: member(device, "cpu"))
     assert a[2] == b[2]
     assert caplog.text.count("the whole model crosses to the CPU") == 1
+
+
+@pytest.mark.parametrize(
+    ("cached", "peak", "share", "room"),
+    [(500, 500, 1, 100), (500, 500, 0.55, 50), (500, 200, 1, 400), (200, 900, 1, 100)],
+    ids=["all in use", "a limit of the process", "partly idle", "emptied"],
+)
+def test_room_is_what_training_does_not_need(monkeypatch, cached, peak, share, room):
+    backend = getattr(torch, NAME)
+    monkeypatch.setattr(backend, "mem_get_info", lambda _: (100, 1000))
+    monkeypatch.setattr(backend, "memory_reserved", lambda _: cached)
+    monkeypatch.setattr(backend, "max_memory_allocated", lambda _: peak)
+    monkeypatch.setattr(backend, "get_per_process_memory_fraction", lambda _: share)
+    assert free_bytes(torch.device(NAME)) == pytest.approx(room)
 
 
 @pytest.mark.parametrize(("dtype", "moves_to"), [(torch.float32, "cpu"), (torch.bfloat16, None)])

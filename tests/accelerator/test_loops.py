@@ -8,10 +8,11 @@ import torch
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from p2pfl.core.parameters.halves import Halves
 from p2pfl.learning.pytorch.checksums import PIECE_BYTES, checksums
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.loop.background.learner import LoopLearner
-from tests.accelerator.standin import NAME
+from tests.accelerator.gpu import IS_REAL, NAME
 from tests.core.world import gossip_state
 from tests.learning.pytorch.test_learner import X, Y
 from tests.loop.lockstep import Point, assert_one_model, loop
@@ -42,7 +43,7 @@ def test_a_loop_gossips_with_a_cpu_and_only_its_own_thread_uses_the_device(loops
             meet(swarm)
             train(model, optimizer, 25, swarm)
             swarm.close()
-        assert usage.threads == {threading.current_thread().name}
+        assert IS_REAL or usage.threads == {threading.current_thread().name}
 
     def with_small_gradients():
         model, optimizer = linear()
@@ -58,6 +59,7 @@ def test_a_loop_gossips_with_a_cpu_and_only_its_own_thread_uses_the_device(loops
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.usefixtures("standin")
 def test_a_step_costs_nothing_and_a_hand_over_moves_each_value_once_each_way(device, dtype):
     model = nn.Linear(6, 3).to(NAME, dtype)
     learner = LoopLearner(ModuleWeights(model), None, 0)
@@ -71,6 +73,16 @@ def test_a_step_costs_nothing_and_a_hand_over_moves_each_value_once_each_way(dev
         learner.flush(state, 0)
     assert usage.bytes_up == 21 * dtype.itemsize
     assert usage.bytes_down == 22 * dtype.itemsize  # one more value, to wait for the queue
+
+
+@pytest.mark.usefixtures("standin")
+def test_a_momentum_of_16_bits_is_widened_on_the_device(device):
+    weights = ModuleWeights(nn.Linear(6, 3).to(NAME))
+    before, momentum = weights.read(), np.arange(21, dtype=np.float32)
+    with device.counting() as usage:
+        weights.descent(Halves.of(momentum))(0.5)
+    assert usage.bytes_up == 2 * 21
+    np.testing.assert_array_equal(weights.read(), before - momentum / 2)
 
 
 def test_a_lockstep_with_a_cpu_gives_one_model_and_shares_moments():

@@ -5,6 +5,8 @@ import torch
 
 from tests.accelerator.standin import NAME
 
+pytestmark = pytest.mark.usefixtures("standin")
+
 
 def test_torch_takes_it_for_its_accelerator():
     assert torch.accelerator.is_available()

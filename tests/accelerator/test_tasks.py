@@ -14,7 +14,7 @@ from p2pfl.core.update.moments import PAGE_MAX
 from p2pfl.errors import ConfigError, LearnerError, TaskError
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.ports import Teacher
-from tests.accelerator.standin import NAME
+from tests.accelerator.gpu import IS_REAL, NAME
 from tests.learning.pytorch.test_learner import (
     SOURCES,
     X,
@@ -77,6 +77,7 @@ def test_mixed_precision_takes_nearly_the_same_steps(device, precision):
     assert 0 < np.abs(delta(accelerated(precision=precision)) - delta(learner())).max() < 0.01
 
 
+@pytest.mark.usefixtures("standin")
 def test_float16_that_torch_cannot_scale_is_refused_at_the_start():
     with pytest.raises(ConfigError, match="float16 on standin; give --precision bfloat16"):
         learner(device=NAME, precision="float16")
@@ -104,6 +105,7 @@ def test_a_loss_that_is_not_finite_is_found_at_the_end_of_the_cycle_and_rolled_b
 
 
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
+@pytest.mark.usefixtures("standin")
 def test_a_step_copies_only_its_batch_and_an_update_each_value_once_each_way(device, optimizer):
     made = accelerated(optimizer=optimizer, batch_size=8)
     start = made.initial()
@@ -118,6 +120,7 @@ def test_a_step_copies_only_its_batch_and_an_update_each_value_once_each_way(dev
     assert len(waits) == 1
 
 
+@pytest.mark.usefixtures("standin")
 def test_shared_moments_are_those_of_a_cpu_and_only_their_means_cross_the_bus(device):
     made, plain = accelerated(optimizer="adamw"), learner(optimizer="adamw")
     start, pages = made.initial(), []
@@ -137,6 +140,7 @@ def test_shared_moments_are_those_of_a_cpu_and_only_their_means_cross_the_bus(de
     assert pages[0] == pages[1]
 
 
+@pytest.mark.usefixtures("standin")
 def test_one_thread_uses_the_device_whoever_calls(device):
     made = accelerated(backbone, optimizer="adamw")
     with device.counting() as usage:
@@ -168,11 +172,13 @@ ONLY_ON_A_CPU = {
 @pytest.mark.parametrize("name", ONLY_ON_A_CPU)
 def test_auto_falls_back_to_the_cpu_with_one_warning(device, name, caplog):
     options, device.missing = ONLY_ON_A_CPU[name]
+    if IS_REAL and (device.missing or name.startswith("float")):
+        pytest.skip("a GPU lacks none of this")
     made, plain = learner(device="auto", **options), learner(**options)
     np.testing.assert_array_equal(delta(made), delta(plain))
     assert measured(made) == measured(plain)
     (warning,) = caplog.messages
-    assert warning.startswith("training on the CPU, since the task fails on standin: ")
+    assert warning.startswith(f"training on the CPU, since the task fails on {NAME}: ")
 
 
 def test_a_device_that_was_named_is_not_given_up():
@@ -180,6 +186,7 @@ def test_a_device_that_was_named_is_not_given_up():
         learner(device=NAME, **ONLY_ON_A_CPU["a global tensor"][0])
 
 
+@pytest.mark.usefixtures("standin")
 def test_a_task_that_works_nowhere_gets_its_errors_and_no_warning(caplog):
     with pytest.raises(TaskError, match=r"^train_data\(\): y has class 3"):
         learner(device="auto", data=lambda: (X, Y + 1))
@@ -193,6 +200,8 @@ def test_a_task_that_works_nowhere_gets_its_errors_and_no_warning(caplog):
 
 @pytest.mark.parametrize(("missing", "used"), [((), NAME), (["nll_loss_backward"], "cpu")])
 def test_a_default_device_holds_in_the_threads_that_train(device, missing, used):
+    if IS_REAL and missing:
+        pytest.skip("a GPU lacks no operator")
     device.missing = missing
     torch.set_default_device(NAME)
     try:
@@ -212,9 +221,9 @@ def test_data_may_be_on_the_device_already(kind):
     np.testing.assert_allclose(delta(made), delta(learner(shard=shard)), atol=1e-6)
 
 
-def test_weights_that_are_drawn_on_the_device_are_seeded_by_the_swarm(device):
+def test_weights_that_are_drawn_on_the_device_are_seeded_by_the_swarm():
     def start(seed):
-        device.manual_seed(seed)
+        getattr(torch, NAME).manual_seed(seed)
         return accelerated(lambda: nn.Linear(6, 3, device=NAME)).initial()
 
     np.testing.assert_array_equal(start(1), start(2))
