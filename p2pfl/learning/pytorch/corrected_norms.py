@@ -65,8 +65,10 @@ class CorrectedNorms:
             one.apply()
         if self._corrected and not self._has_hooks:
             self._has_hooks = True
-            if "torch._dynamo" in sys.modules:  # code that is compiled already misses a new hook
-                torch.compiler.reset()
+            # Code that is compiled already misses a new hook. A whole `torch.compiler.reset` would
+            # free the outputs of CUDA graphs, and in some releases import a compiler for seconds.
+            if "torch._dynamo" in sys.modules:
+                torch._dynamo.reset_code_caches()
 
     def suspend(self) -> None:
         """See `BatchNorms`; the hooks stay, or compiled code would have to be reset again."""
@@ -86,14 +88,12 @@ class CorrectedNorms:
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
         """Give a block that is corrected as usual, but whose batches are those of another model."""
-        sums = [one.sums for one in self._corrected]
-        for one in self._corrected:
-            one.sums = torch.zeros_like(one.sums)
+        sums = [one.sums.clone() for one in self._corrected]
         try:
             yield
         finally:
             for one, own in zip(self._corrected, sums, strict=True):
-                one.sums = own
+                one.sums.copy_(own)
 
     def take_statistics(self) -> Vector:
         """See `BatchNorms`."""
@@ -118,7 +118,8 @@ class CorrectedNorms:
             (whole,) = upload([correction], self._corrected[0].sums.device)
             parts = whole.split_with_sizes(self.channels, 1)
             for one, part in zip(self._corrected, parts, strict=True):
-                one.correction = part.to(one.sums.device, copy=True)
+                # in place, or a CUDA graph of `torch.compile` would be recorded anew each time
+                one.correction.data.copy_(part)
                 one.momentum_min = self.momentum_min
 
 
@@ -133,11 +134,10 @@ class _CorrectedLayer:
         was_transformed: it has run under `torch.func`, which bars the correction's side effects.
     """
 
-    correction: Tensor
-
     def __init__(self, layer: Any) -> None:
         self._layer = layer
         self.sums = layer.running_mean.new_zeros(3, len(layer.running_mean), dtype=torch.float32)
+        self.correction = self.sums.new_zeros(4, len(layer.running_mean))
         self.is_applied = self.was_transformed = self._is_plain = False
         self.momentum_min = 0.0
         self.hooks = ExitStack()
@@ -270,12 +270,21 @@ class _OpenModes(threading.local):
 _THREAD = _OpenModes()
 
 
+def _is_exporting() -> bool:
+    """This runs uncompiled, since torch 2.11 compiles its own function to True."""
+    return torch.compiler.is_exporting()
+
+
+# as `torch.compiler.assume_constant_result`, which would import the compiler
+vars(_is_exporting)["_dynamo_marked_constant"] = True
+
+
 def _is_traced(args: Sequence[Any]) -> bool:
     """Whether the pass is being recorded, has no values, or runs under `torch.func`."""
     if torch._C._are_functorch_transforms_active():
         return True
     if torch.compiler.is_dynamo_compiling():
-        return torch.compiler.is_exporting()
+        return _is_exporting()
     if is_capturing():  # a graph would go on using the correction's tensors after they are freed
         return True
     return torch.jit.is_tracing() or any(  # type: ignore[attr-defined, no-untyped-call]
