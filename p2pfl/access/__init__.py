@@ -2,12 +2,15 @@
 
 ring.py        the keys and for whom they are meant; how two of them merge. It does no I/O
 files.py       where a node and its user keep that ring
+nearby.py      what the user's other state directories know
 choice.py      the key with which a node starts
 holder.py      a running node's ring, and who is entitled to it
 codes.py       the pairing codes that a node has given out
 calls.py       the two requests, for the ring and for pairing, over the swarm's mutual TLS
 spreading.py   whom a node calls, so that all members end under one key
 pairing.py     a new device redeems its code
+redeemed.py    keeps what a code has brought
+key_file.py    follows a key file that is overwritten
 strangers.py   warns of a second swarm with the same name
 commands.py    answers `p2pfl pair` and `p2pfl lock-out`
 keeping.py     connects these to a node's transport, mDNS and files

@@ -157,8 +157,7 @@ def parse_pairing(answer: bytes) -> tuple[Invitation, Ring]:
     first, _, rest = answer.partition(b"\n")
     text, ring = first.decode(errors="replace"), Ring.parse(rest)
     try:
-        # any other text would be taken for the name of a file here
-        invitation = Invitation.parse(text) if kind_of(text) is INVITATION else None
+        invitation = Invitation.from_text(text) if kind_of(text) is INVITATION else None
     except ConfigError:
         invitation = None
     if invitation is None or invitation.key != ring.key:

@@ -1,4 +1,4 @@
-"""Pairing codes, such as 7KQ2-M9XD-4TBR-C: sixty random bits and a check character.
+"""The keys of pairing codes, and the codes that a node has given out.
 
 A code stands for a temporary swarm key, under which a member and a new device meet once. That
 key's tag is visible on the network and allows guessing offline, so the key is derived with scrypt
@@ -7,8 +7,6 @@ key's tag is visible on the network and allows guessing offline, so the key is d
 
 from __future__ import annotations
 
-import os
-import secrets
 import time
 from dataclasses import dataclass
 
@@ -17,55 +15,46 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 from p2pfl.access.holder import RefusedError, Why
 from p2pfl.core.limits import put_bounded
 from p2pfl.errors import ConfigError
-from p2pfl.lan.credentials.keys import LETTERS, SwarmKey, kind_of, typed_letters
+from p2pfl.lan.credentials.code_text import is_code, letters_of
+from p2pfl.lan.credentials.invitation import Invitation, read_given
+from p2pfl.lan.credentials.keys import INVITATION, SwarmKey, found_in, kind_of, uncommented
 
 VALID_S = 600.0
 CODES_KEPT = 64
 """Used and expired codes are kept too, so that the error can say which of the two it is."""
-_RANDOM_LETTERS = 12
-_LENGTHS = range(9, 18)
-"""A text with so many letters is taken for a code, if a mistyped one."""
-_CRC_5 = 0b100101
-"""Its remainder finds every wrong letter, and every swap of two neighbours."""
 
 
-def new_code() -> str:
-    """Return a random code."""
-    letters = "".join(secrets.choice(LETTERS) for _ in range(_RANDOM_LETTERS))
-    return f"{letters[:4]}-{letters[4:8]}-{letters[8:]}-{_check_letter(letters)}"
+def read_join(given: str) -> Invitation | SwarmKey:
+    """Return the invitation that `--join` gives, or the key of its code; as text, file or pipe.
 
-
-def is_code(text: str) -> bool:
-    """Return whether a text is meant as a code, rather than as an invitation or a path."""
-    if kind_of(text) is not None or len(typed_letters(text)) not in _LENGTHS:
-        return False
-    return not ("/" in text or "." in text.strip().strip(".") or os.path.isfile(text))
+    Raises:
+        ConfigError: it gives neither, or a mistyped one.
+    """
+    text, file = read_given(given)
+    bare = text if file is None else uncommented(text)
+    if kind_of(found_in(bare, INVITATION)) is not None:
+        return Invitation.from_text(text, file)
+    if not is_code(bare):
+        seen = "is no file, and holds" if file is None else f"{file} holds"
+        raise ConfigError(
+            f"--join {seen} neither a code from `p2pfl pair` nor an invitation (p2pfl-invite-...); "
+            "give the whole text as printed"
+        )
+    try:
+        return key_of(bare)
+    except ConfigError as error:
+        where = "--join is no file" if file is None else f"--join {file} holds no invitation"
+        raise ConfigError(f"{where}, and {error}") from None
 
 
 def key_of(code: str) -> SwarmKey:
-    """Derive the temporary key of a code, in any case and with any dashes; takes about 0.1 s.
+    """Derive the temporary key of the code in a text; takes about 0.1 s.
 
     Raises:
         ConfigError: it is mistyped; the message never quotes it.
     """
-    typed = typed_letters(code)
-    letters, check = typed[:-1], typed[-1:]
-    is_spelt = len(letters) == _RANDOM_LETTERS and set(typed) <= set(LETTERS)
-    if not is_spelt or check != _check_letter(letters):
-        raise ConfigError(
-            "--join is no file, and as a pairing code it has a wrong, swapped or missing letter; "
-            "type all 13 again as `p2pfl pair` printed them"
-        )
-    return SwarmKey(Scrypt(b"p2pfl pairing 1", 16, n=2**14, r=8, p=1).derive(letters.encode()))
-
-
-def _check_letter(letters: str) -> str:
-    remainder = 0
-    for letter in letters:
-        remainder = (remainder ^ LETTERS.index(letter)) << 1
-        if remainder >= len(LETTERS):
-            remainder ^= _CRC_5
-    return LETTERS[remainder]
+    letters = letters_of(code).encode()
+    return SwarmKey(Scrypt(b"p2pfl pairing 1", 16, n=2**14, r=8, p=1).derive(letters))
 
 
 @dataclass(slots=True)

@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.access.codes import VALID_S, GivenCodes, key_of, new_code
+from p2pfl.access.codes import VALID_S, GivenCodes, key_of
 from p2pfl.access.holder import KeyHolder
 from p2pfl.access.ring import KEYS_MAX, MEMBERS_MAX, Member
 from p2pfl.access.spreading import Spreading
 from p2pfl.core.membership.naming import find_member
 from p2pfl.errors import ConfigError
+from p2pfl.lan.credentials.code_text import new_code
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.support.text import printable
 
@@ -109,7 +110,7 @@ class LockingOut:
         devices -= {"", holder.own.device}
         lost = named | {node for node, one in ring.members.items() if one.device in devices}
         is_full = len(ring.members) >= MEMBERS_MAX or len(ring.locked_out) + len(lost) > MEMBERS_MAX
-        if is_full or len(ring.made) >= KEYS_MAX:
+        if is_full or ring.is_full:
             raise ConfigError(
                 f"a swarm can have {KEYS_MAX:,} keys, and list {MEMBERS_MAX:,} members and as many "
                 "lock-outs; start each node with a key from `p2pfl key new`, and once with "

@@ -82,6 +82,10 @@ class KeyHolder:
         out = {node: LockOut(name=name, by=self.me) for node, name in lost.items()}
         self._take(self.ring.changed(self._new_key(), keep, out))
 
+    def replace_key(self, key: SwarmKey) -> None:
+        """Take a key that the operator gives to each device, so that no id gets it from here."""
+        self._take(Ring.of(key) if self.ring.is_full else self.ring.changed(key, (), {}))
+
     def _take(self, ring: Ring) -> None:
         before, self.ring = self.ring, ring.with_members({self.me: self.own})
         if ring.secret != before.secret:

@@ -14,11 +14,13 @@ import numpy as np
 from p2pfl.access import calls, files
 from p2pfl.access.choice import dispute_error
 from p2pfl.access.codes import GivenCodes
+from p2pfl.access.files import Origin
 from p2pfl.access.holder import KeyHolder
+from p2pfl.access.key_file import new_key_in, watched_path
 from p2pfl.access.ring import Member, Ring
 from p2pfl.access.spreading import Spreading
 from p2pfl.config import DeviceConfig
-from p2pfl.errors import ConfigError, PeerUnreachable, StateError
+from p2pfl.errors import ConfigError, PeerUnreachable, ProtectionError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import SwarmKey
@@ -50,17 +52,20 @@ class Keys:
     def __init__(
         self,
         ring: Ring,
+        origin: Origin,
         credentials: Credentials,
         config: DeviceConfig,
         path: Path,
         *,
         is_study: bool,
     ) -> None:
-        own = Member(name=config.name, device=files.device_mark(config.swarm), has_key=True)
+        own = Member(name=config.name, device=origin.device, has_key=True)
         self.holder = KeyHolder(credentials.node, own, ring)
         self.codes = GivenCodes()
         self.refusal = _why_key_stays(config, is_study=is_study)
         self._credentials, self._swarm, self._path = credentials, config.swarm, path
+        self._origin, self._key_file = origin, watched_path(config.key_file)
+        self._is_approved_key = is_study or bool(config.study) or config.roster is not None
         self._under: dict[str, Credentials] = {}
         self._saved: Ring | None = None
         self._saving = threading.Lock()
@@ -103,18 +108,20 @@ class Keys:
             transport.on_foreign = self.spreading.on_foreign
 
     async def run(self) -> None:
-        """Spread the ring and keep it saved, until cancelled.
+        """Spread the ring, keep it saved, and follow the key file, until cancelled.
 
         Raises:
             ConfigError: a new key cannot be used, or two members have locked each other out.
         """
-        if self.refusal:
-            await asyncio.Event().wait()
-        async with background(spreading=self.spreading.run()):
+        jobs = {} if self.refusal else {"spreading": self.spreading.run()}
+        async with background(**jobs):
             try:
                 while True:
                     await asyncio.sleep(_TICK_S)
-                    self.holder.follow(await asyncio.to_thread(self._save_and_read_users))
+                    users = await asyncio.to_thread(self._save_and_read_users)
+                    self.holder.follow(None if self.refusal else users)
+                    if self._key_file is not None:
+                        await self._follow_key_file(self._key_file)
                     if self._failure is not None:
                         raise self._failure
                     if self.holder.ring.dispute() is not None:
@@ -146,6 +153,10 @@ class Keys:
         """Return whether an id is refused, even if it has come by the current key."""
         return node in self.holder.ring.locked_out
 
+    def is_withholding(self) -> bool:
+        """Return whether a member has said that the key was replaced, so that no packet may go."""
+        return self.spreading.is_key_replaced
+
     def _credentials_under(self, key: SwarmKey) -> Credentials:
         if key.tag not in self._under:
             ring, codes = self.holder.ring, self.codes
@@ -170,6 +181,26 @@ class Keys:
 
     # --- a change of key -------------------------------------------------------------------------
 
+    async def _follow_key_file(self, path: Path) -> None:
+        why = ""
+        try:
+            key = await asyncio.to_thread(new_key_in, path, self.holder.ring)
+        except ConfigError as error:
+            key, why = None, str(error)
+        if key is not None and not self.holder.ring.knows(key):
+            if self._is_approved_key:
+                # what its sites have approved is checked at a start, and so is another key
+                self._failure = _has_other_key(path, key)
+                return
+            self.holder.replace_key(key)
+            log.warning(
+                "key file %s has changed, and the node now uses its key %s; each other member "
+                "needs that file too",
+                *(path, key.tag),
+            )
+        stays = f"the key file has changed, but the node stays under key {self.holder.ring.key.tag}"
+        self._warn("key file", why and f"{stays}: {why}")
+
     def _on_new_key(self) -> None:
         """It is saved before any peer hears of it, so that a restart never goes back on it."""
         ring = self.holder.ring
@@ -192,24 +223,32 @@ class Keys:
         """Any thread may call this; it always writes the latest ring."""
         with self._saving:
             if (ring := self.holder.ring) != self._saved:
-                files.save_node_ring(self._path, ring)
-                self._saved = ring
-                files.update_users_ring(self._swarm, ring, self.holder.own.device)
+                files.save_node_ring(self._path, ring, self._origin)
+                before, self._saved = self._saved, ring
+                if ring.has_changed and (before is None or _differ_in_keys(before, ring)):
+                    files.remember_change(self._swarm, ring)
+                files.update_users_ring(self._swarm, ring, self._origin)
 
     def _try_to_save(self) -> None:
-        warnings = self._node.recorder.warnings
         try:
             self._save()
         except OSError as error:
-            if "keyring" not in warnings:
-                log.warning("%s", self._unsaved(error))
-            warnings["keyring"] = self._unsaved(error)
+            self._warn("keyring", self._unsaved(error))
         else:
-            warnings.pop("keyring", None)
+            self._warn("keyring", "")
+
+    def _warn(self, subject: str, text: str) -> None:
+        """Log a warning once, and show it in the status until its text is empty."""
+        warnings = self._node.recorder.warnings
+        if not text:
+            warnings.pop(subject, None)
+        elif warnings.get(subject) != text:
+            warnings[subject] = text
+            log.warning("%s", text)
 
     def _save_and_read_users(self) -> Ring | None:
         self._try_to_save()
-        return files.users_ring(self._swarm)
+        return files.users_ring(self._swarm, self._origin.work)
 
     def _unsaved(self, error: OSError) -> str:
         file = self._path / files.RING_FILE
@@ -223,6 +262,20 @@ class Keys:
             "unconfirmed": {node: ring.members[node].name for node in awaited},
             "locked_out": {node: one.name for node, one in ring.locked_out.items()},
         }
+
+
+def _differ_in_keys(one: Ring, other: Ring) -> bool:
+    return (one.secret, one.made, one.locked_out) != (other.secret, other.made, other.locked_out)
+
+
+def _has_other_key(path: Path, key: SwarmKey) -> ProtectionError:
+    reason = (
+        f"key file {path} now has the key {key.tag}, and a site of a study or a roster changes its "
+        "key only at a start"
+    )
+    return ProtectionError(
+        f"{reason}. Start it again, once with --change-protection", reason=reason
+    )
 
 
 def _why_key_stays(config: DeviceConfig, *, is_study: bool) -> str:

@@ -10,21 +10,23 @@ import asyncio
 import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
+from pathlib import Path
 
-from p2pfl.access import redeemed
 from p2pfl.access.calls import redeem_at
-from p2pfl.access.codes import key_of
+from p2pfl.access.files import node_ring
 from p2pfl.access.holder import RefusedError
+from p2pfl.access.redeemed import Redeemed, once
 from p2pfl.access.ring import Ring
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, PeerError, PeerForeign
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.lan.credentials.keys import SwarmKey
+from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.machine.worker import background
-from p2pfl.support import system
+from p2pfl.storage.identity import swarm_of
+from p2pfl.support import shell, system
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 
@@ -42,14 +44,31 @@ _REFUSALS = {
 }
 
 
-def redeem(code: str, config: DeviceConfig) -> tuple[Invitation, Ring]:
-    """Get a swarm's invitation and ring for a code; blocks.
+def redeem(code: SwarmKey, config: DeviceConfig) -> Redeemed:
+    """Get a swarm's invitation and ring for the key of a code; blocks.
 
     Raises:
         ConfigError: the code is wrong, used or expired, or its node was not found.
     """
-    key = key_of(code)
-    return redeemed.once(key, lambda: _run(_Search(key, config)))
+    state_dir = Path(config.state_dir) if config.state_dir else None
+
+    def search(caller: NodeKey) -> tuple[Invitation, Ring]:
+        try:
+            return _run(_Search(Credentials.member(caller, code), config))
+        except ConfigError as error:
+            raise ConfigError(f"{error}{_way_without_code(state_dir)}") from None
+
+    return once(code, state_dir, search)
+
+
+def _way_without_code(state_dir: Path | None) -> str:
+    with suppress(ConfigError):
+        if state_dir is not None and node_ring(state_dir) is not None:
+            return (
+                f". State directory {state_dir} has a key already; to go on with that, give "
+                f"--swarm {shell.quote(swarm_of(state_dir))} in place of --join"
+            )
+    return ""
 
 
 def _run(search: _Search) -> tuple[Invitation, Ring]:
@@ -64,8 +83,8 @@ def _run(search: _Search) -> tuple[Invitation, Ring]:
 class _Search:
     """One search for the node of a code."""
 
-    def __init__(self, key: SwarmKey, config: DeviceConfig) -> None:
-        self._credentials = Credentials.observer(key)
+    def __init__(self, credentials: Credentials, config: DeviceConfig) -> None:
+        self._credentials = credentials
         self._proxy = configured_proxy()
         self._config = config
         self._names: dict[str, str] = {}

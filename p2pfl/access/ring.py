@@ -26,6 +26,7 @@ RING_BYTES_MAX = 1 << 21
 
 _Hex = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 _Name = Annotated[str, Field(max_length=64)]
+Mark = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
 
 
 class _Stored(BaseModel):
@@ -41,7 +42,7 @@ class Member(_Stored):
     """
 
     name: _Name
-    device: Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")] = ""
+    device: Mark = ""
     has_key: bool = False
 
 
@@ -64,7 +65,8 @@ class Ring(_Stored):
     Attributes:
         secret: of the current key, in hex.
         made: the secrets of all keys that operators have made, oldest first. A key that a merge has
-            made is not among them, so that merges cannot cause further merges.
+            made is not among them until an operator replaces it, so that merges cannot cause
+            further merges.
         members, locked_out: by id.
     """
 
@@ -100,6 +102,11 @@ class Ring(_Stored):
         """The current key."""
         return _key(self.secret)
 
+    @property
+    def has_changed(self) -> bool:
+        """Whether it knows a key that was replaced."""
+        return self.made != (self.secret,)
+
     def all_keys(self) -> list[SwarmKey]:
         """Return all keys, those first that another member most likely has."""
         return list(map(_key, dict.fromkeys((self.secret, self.made[0], *reversed(self.made)))))
@@ -112,6 +119,10 @@ class Ring(_Stored):
         """Return whether this ring knows of every change of key that the other knows of."""
         return {*other.made} <= {self.secret, *self.made}
 
+    def is_related_to(self, other: Ring) -> bool:
+        """Return whether both rings have a key in common."""
+        return not {self.secret, *self.made}.isdisjoint({other.secret, *other.made})
+
     def follows(self, other: Ring) -> bool:
         """Return whether this ring's key has replaced the other's."""
         return self.covers(other) and not other.covers(self) and self.secret != other.secret
@@ -121,6 +132,11 @@ class Ring(_Stored):
         if node in self.locked_out:
             return False
         return key == self.key or (node in self.members and self.knows(key))
+
+    @property
+    def is_full(self) -> bool:
+        """Whether it has no room for a further change of key."""
+        return len({*self.made, self.secret}) >= KEYS_MAX
 
     def unconfirmed(self) -> list[str]:
         """Return the members that are not known to hold the current key."""
@@ -152,7 +168,8 @@ class Ring(_Stored):
     def changed(self, key: SwarmKey, keep: Collection[str], out: Mapping[str, LockOut]) -> Ring:
         """Return the ring after an operator has made a key for the members in `keep`."""
         members = {node: one for node, one in self.members.items() if node in keep}
-        made = (*self.made, key.secret.hex())
+        # the replaced key is kept even if a merge has made it, since an invitation may hold it
+        made = tuple(dict.fromkeys((*self.made, self.secret, key.secret.hex())))
         return _built(key.secret.hex(), made, _unconfirmed(members), {**out, **self.locked_out})
 
     def merged(self, other: Ring, sender: str, new_key: Callable[[], SwarmKey]) -> Ring:

@@ -48,7 +48,7 @@ _REFUSALS = {
     "unlisted": "the swarm's key was changed without this node, says the member at {address}, so "
     "it trains apart; to take part again, {pair}",
 }
-_PAIR = "start it with `--join CODE` from `p2pfl pair` at a member"
+_PAIR = "start it with `--join CODE` from `p2pfl pair` at a member, in place of any key"
 
 
 class Spreading:
@@ -56,10 +56,13 @@ class Spreading:
 
     Attributes:
         unable: the ids that take no ring, since they run 0.17 or trust no other member.
+        is_key_replaced: a member has refused this node its present key's successor. Whoever is left
+            under that key may be the lost device, so the node then exchanges no packets.
     """
 
     def __init__(self, holder: KeyHolder, node: Node, call: Call, rng: np.random.Generator) -> None:
         self.unable: set[str] = set()
+        self.is_key_replaced = False
         self._holder, self._node, self._call, self._rng = holder, node, call, rng
         self._foreign: dict[str, None] = {}
         self._backoff: dict[str, tuple[float, float]] = {}
@@ -80,7 +83,7 @@ class Spreading:
     def on_new_key(self) -> None:
         """Call everybody again, at once."""
         self._backoff.clear()
-        self._has_news = True
+        self._has_news, self.is_key_replaced = True, False
         self._node.recorder.warnings.pop("refused", None)
         self._wake.set()
 
@@ -176,7 +179,7 @@ class Spreading:
             except PeerForeign:
                 continue
             except RefusedError as refusal:
-                self._on_refusal(address, refusal)
+                self._on_refusal(address, key, refusal)
             except NoRouteError as error:
                 self._on_unable(error.node, key)
             except PeerError as error:
@@ -207,8 +210,9 @@ class Spreading:
         if peer in self._holder.ring.members:
             self.unable.add(peer)
 
-    def _on_refusal(self, address: str, refusal: RefusedError) -> None:
+    def _on_refusal(self, address: str, key: SwarmKey, refusal: RefusedError) -> None:
         warnings = self._node.recorder.warnings
+        self.is_key_replaced |= refusal.why in _REFUSALS and key == self._holder.ring.key
         if "refused" not in warnings and refusal.why in _REFUSALS:
             warnings["refused"] = _REFUSALS[refusal.why].format(address=address, pair=_PAIR)
             log.warning("%s", warnings["refused"])

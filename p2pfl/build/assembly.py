@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.access.choice import tell_further_nodes
+from p2pfl.access.choice import settle
 from p2pfl.build.key_services import key_services
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.memory_check import estimate_memory
@@ -292,12 +292,14 @@ def _open_state_directory(
         # whoever has asked an earlier process has stopped waiting, unlike after a new spec
         for request in (state_files.KEYS_REQUEST, *(file for file, _ in _QUESTIONS.values())):
             (path / request).unlink(missing_ok=True)
-        if ready.ring is not None and lasting.credentials is not None:
+        if ready.choice and (ring := ready.choice.ring) and lasting.credentials is not None:
             from p2pfl.access.keeping import Keys
 
-            tell_further_nodes(config, ready.ring, path, is_paired=ready.is_paired)
+            origin = settle(config, ready.choice, path, is_paired=ready.redeemed is not None)
             is_study = bool(ready.study)
-            lasting.keys = Keys(ready.ring, lasting.credentials, config, path, is_study=is_study)
+            lasting.keys = Keys(ring, origin, lasting.credentials, config, path, is_study=is_study)
+        if ready.redeemed is not None:
+            ready.redeemed.keep(path)
     if ready.budget is not None:
         ready.budget.state_directory = path
         ready.budget.record_start(learner.layout.facts, lasting.protected.history)

@@ -16,9 +16,8 @@ from typing import TYPE_CHECKING, Any, cast
 from pydantic import ValidationError
 
 from p2pfl import product_loader
-from p2pfl.access.choice import choose
-from p2pfl.access.codes import is_code
-from p2pfl.access.ring import Ring
+from p2pfl.access.choice import Choice, choose, work_of
+from p2pfl.access.codes import read_join
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.build.role import MakeLearner, Role, products
 from p2pfl.config import DeviceConfig, TableConfig
@@ -46,6 +45,7 @@ from p2pfl.support.presence import is_dir
 from p2pfl.support.text import VALID_NAME, is_valid_name
 
 if TYPE_CHECKING:
+    from p2pfl.access.redeemed import Redeemed
     from p2pfl.lan.discovery.announcement import Announcement
     from p2pfl.learning.partition import Shard
     from p2pfl.storage.budget_file import BudgetFile
@@ -67,8 +67,8 @@ class Prepared:
         access: the key or certificate of the swarm.
         denied: node ids given with `--deny`.
         role: what the device brings to the swarm.
-        ring: the swarm's keys and members, if it is keyed.
-        is_paired: a code has brought them.
+        choice: the swarm's keys and members, if it is keyed.
+        redeemed: what a pairing code has brought.
         chosen: explains the choice of state directory to the user; usually empty.
         budget: of a private node; the one thing that is open, until `assemble` ends.
         study: the text that the node's own invitation passes on; empty without a study.
@@ -83,8 +83,8 @@ class Prepared:
     access: Access
     denied: tuple[str, ...]
     role: Role
-    ring: Ring | None = None
-    is_paired: bool = False
+    choice: Choice | None = None
+    redeemed: Redeemed | None = None
     chosen: str = ""
     budget: BudgetFile | None = None
     study: str = ""
@@ -137,9 +137,10 @@ def prepare(
     ours = Access.of(
         key=key, key_file=config.key_file, cert=config.cert, swarm_cert=config.swarm_cert
     )
-    invitation = paired = None
+    invitation = redeemed = paired = None
     if join is not None:
-        invitation, paired = _invitation(join, config, ours)
+        invitation, redeemed = _invitation(join, config, ours)
+        paired = redeemed.ring if redeemed else None
         if not config.no_data:
             invitation.check_approved(config.study)
         config = invitation.apply_to(config)
@@ -161,7 +162,7 @@ def prepare(
         raise ConfigError("a training loop gossips its model; a roster is for `start_node`")
     else:
         path = _likely_state_path(config)
-        access, _ = choose(config, ours, path, paired)
+        access = choose(config, ours, path, paired, work_of(config, "")).access
         role = (make_site or products.RosterSite)(config, access, path)
     config = role.config
     check_config(config)  # after the task file, which may register rules and codecs
@@ -183,8 +184,6 @@ def prepare(
             raise ConfigError(why)
         for warning in unused_by(learner, config):
             log.warning("%s", warning)
-        if invitation is not None and role.has_fixed_model:
-            invitation.check_model(learner.layout)
         if ours.tag is None:  # a swarm with a given key announces its tag instead
             _check_name("swarm", config.swarm)
         _check_name("name", config.name)
@@ -192,8 +191,14 @@ def prepare(
         if config.state_dir is None and "name" not in config.model_fields_set:
             path, chosen = device_path(config.swarm, config.name, learner.layout)
             config = config.model_copy(update={"state_dir": str(path)})
-        ours, ring = choose(config, ours, state_path(config), paired)
+        work = work_of(config, learner.layout.digest if role.has_fixed_model else "")
+        choice = choose(config, ours, state_path(config), paired, work)
+        # a member's command still names its first invitation when the swarm changes its model
+        if invitation is not None and role.has_fixed_model and not choice.is_known:
+            invitation.check_model(learner.layout)
         on_error.pop_all()
+    for warning in choice.warnings:
+        log.warning("%s", warning)
     if getattr(learner, "awaits_data", False):
         when = "node.reload()" if learner.reload_every_s == math.inf else "a reload"
         log.warning("there are no training samples yet; the node trains once %s finds some", when)
@@ -204,26 +209,29 @@ def prepare(
         config,
         _slowed(learner, config),
         seed,
-        ours,
+        choice.access,
         denied,
         role,
-        ring=ring,
-        is_paired=paired is not None,
+        choice=choice,
+        redeemed=redeemed,
         chosen=chosen,
         budget=budget,
         study=invitation.study if invitation else "",
     )
 
 
-def _invitation(join: str, config: DeviceConfig, given: Access) -> tuple[Invitation, Ring | None]:
+def _invitation(
+    join: str, config: DeviceConfig, given: Access
+) -> tuple[Invitation, Redeemed | None]:
     """Read an invitation, or get one and the swarm's ring for a pairing code."""
-    if is_code(join):
+    invitation = read_join(join)
+    if not isinstance(invitation, Invitation):
         from p2pfl.access.pairing import redeem
 
         if config.open or given.tag is not None:  # checked first, since a code is good only once
             raise ConfigError("a pairing code brings the key; leave out --open, a key and --cert")
-        return redeem(join, config)
-    invitation = Invitation.parse(join)
+        redeemed = redeem(invitation, config)
+        return redeemed.invitation, redeemed
     if invitation.key is None and invitation.tag is None and not config.open:
         raise ConfigError(
             f"the invitation is to the open swarm '{invitation.swarm}', whose models anybody on "

@@ -212,7 +212,7 @@ def _fail(error: BaseException | str, args: list[str] | None = None) -> NoReturn
         elif isinstance(error, ProtectionError):
             if error.options:
                 echo(f"To go on as before:\n  {_command([*typed, *error.options])}", err=True)
-            changing = _command([*typed, "--change-protection"])
+            changing = _command([*typed, *(one for one in error.changing if one not in typed)])
             echo(f"To change the protection:\n  {changing}", err=True)
     sys.exit(2)
 

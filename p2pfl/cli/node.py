@@ -133,7 +133,7 @@ Examples:
     "--join",
     metavar="CODE",
     help="Code printed by `p2pfl pair` on another device. Or an invitation from `p2pfl invite`, "
-    "or a file containing one. Both bring the swarm's name, its key and node addresses.",
+    "or a file containing either. Both bring the swarm's name, its key and node addresses.",
 )
 @config_options(*OPTIONS, complete=_COMPLETE)
 @click.option(
@@ -255,13 +255,12 @@ def load_config(
         put(values, *parse_override(setting))
     is_without_data = values.get("no_data") or options.get("no_data")
     if "task" not in values and options.get("task") is None and not is_without_data:
-        from p2pfl.access.codes import is_code
+        from p2pfl.access.codes import read_join
+        from p2pfl.lan.credentials.invitation import Invitation
 
-        if join is not None and not is_code(join):
+        if join is not None and isinstance(invitation := read_join(join), Invitation):
             from p2pfl.cli.task_hint import task_hint
-            from p2pfl.lan.credentials.invitation import Invitation
 
-            invitation = Invitation.parse(join)
             invitation.check_approved("")
             raise ConfigError(f"no TASK given: {task_hint(invitation)}")
         raise ConfigError(

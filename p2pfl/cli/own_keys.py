@@ -51,10 +51,10 @@ class OwnKeys:
         self._swarm = swarm
         self._held = [one for one in map(_of_node, running) if one is not None]
         rings = users_rings()
-        for folder in sorted(rings, key=_changed_at, reverse=True):
-            key = rings[folder].key
+        for file in sorted(rings, key=_changed_at, reverse=True):
+            key = rings[file].key
             load = partial(Credentials.observer, key)
-            self._held.append(_Held(unquote(folder.name), key.tag, None, load))
+            self._held.append(_Held(unquote(file.parent.name), key.tag, None, load))
 
     def for_announced(self, seen: PeerAnnouncement) -> Credentials | None:
         """Return the credentials under the key that a node announces, if this user holds it."""
@@ -119,7 +119,7 @@ def _of_node(state_dir: Path) -> _Held | None:
     return None
 
 
-def _changed_at(folder: Path) -> float:
+def _changed_at(file: Path) -> tuple[float, float]:
     with suppress(OSError):
-        return folder.stat().st_mtime
-    return 0.0
+        return file.parent.stat().st_mtime, file.stat().st_mtime
+    return 0.0, 0.0

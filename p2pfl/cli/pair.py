@@ -13,6 +13,7 @@ import click
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.cli.retire import ask_node, at_option, running_node
+from p2pfl.errors import StateError
 from p2pfl.storage.state_files import KEYS_REQUEST
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
@@ -76,7 +77,7 @@ def lock_out(members: tuple[str, ...], at: str | None, as_json: bool, quiet: boo
         click.confirm("Change the key?", abort=True, err=True)
         members = tuple(one["node"] for one in plan["locked_out"])
         shown = [one["node"] for one in plan["members"]]
-    answer = _ask(state_dir, verb="lock-out", members=members, shown=shown)
+    answer = _change_key(state_dir, members, shown)
     if as_json:
         echo(json.dumps(answer))
         return
@@ -88,6 +89,32 @@ def lock_out(members: tuple[str, ...], at: str | None, as_json: bool, quiet: boo
 
 def _ask(state_dir: Path, **question: object) -> dict[str, Any]:
     return ask_node(state_dir / KEYS_REQUEST, json.dumps(question))
+
+
+def _change_key(state_dir: Path, members: Sequence[str], shown: list[str] | None) -> dict[str, Any]:
+    """Ask for the lock-out. If no answer comes, the node's saved ring shows whether it was done."""
+    from p2pfl.access.files import node_ring
+    from p2pfl.cli.resolve import is_running, path_text
+
+    before = node_ring(state_dir)
+    try:
+        return _ask(state_dir, verb="lock-out", members=members, shown=shown)
+    except StateError:
+        now = node_ring(state_dir)
+        if before is None or now is None or now.key == before.key:
+            raise
+    lost = [
+        {"node": node, "name": one.name}
+        for node, one in now.locked_out.items()
+        if node not in before.locked_out
+    ]
+    done = f"{_names(lost)} is locked out" if lost else "nobody further is locked out"
+    state = "has given no answer" if is_running(state_dir) else "has stopped"
+    raise StateError(
+        f"the node of {state_dir} has the new key {now.key.tag}, and {done}; but the node {state}, "
+        "so other members may still have the old key. They get the new one while it runs, and "
+        f"`p2pfl status {path_text(state_dir)}` names them until then"
+    )
 
 
 def _names(rows: Sequence[Mapping[str, str]]) -> str:
@@ -140,10 +167,12 @@ def _exceptions(answer: Mapping[str, Any]) -> Iterator[str]:
             f"{_names(answer['unable'])} cannot take a new key, with p2pfl 0.17 or in robust mode, "
             "and stays with whoever has the old one; upgrade it, or start it with a new invitation"
         )
-    if answer["left_out"]:
-        yield f"no key goes to {_names(answer['left_out'])}, as it is denied, retired or brand new"
+    for one in answer["left_out"]:
+        why = one["state"] if one["state"] in ("denied", "retired") else "not on the list"
+        yield f"no key goes to {_names([one])}, which is {why}; `p2pfl pair` adds it again"
     if answer["on_this_device"]:
         yield (
-            f"{_names(answer['on_this_device'])} runs under your own account on this device, where "
-            "it can read the new key; only its id is locked out"
+            f"{_names(answer['on_this_device'])} has the mark of your own account on this device, "
+            "where it could read the new key; only its id is locked out. If it runs elsewhere, "
+            "from a copy of this disk, name the other nodes of that device too"
         )

@@ -131,7 +131,7 @@ def ask_node(request: Path, question: str) -> dict[str, Any]:
     """Ask the node in whose state directory `request` lies, and return its answer."""
     from p2pfl.storage.state_files import answer_of
 
-    fix = "upgrade and restart it, or give another with --at"
+    fix = "restart it, or give another with --at"
     return answer_of(request, question, fix)
 
 

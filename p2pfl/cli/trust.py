@@ -262,6 +262,7 @@ def show(text: str | None, key_file: str | None, qr: bool, as_json: bool) -> Non
     if (text is None) == (key_file is None):
         raise ConfigError("give either --key TEXT or --key-file FILE")
     text = text if text is not None else keys.read_key_file(Path(str(key_file)))
+    text = keys.found_in(text, SWARM)
     found = SwarmKey.parse(text, ADMISSION if keys.kind_of(text) is ADMISSION else SWARM)
     _print_result(
         as_json, f"{found.kind.what}, tag {found.tag}", kind=found.kind.what, tag=found.tag

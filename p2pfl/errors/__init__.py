@@ -93,12 +93,19 @@ class ProtectionError(StateError):
     Attributes:
         reason: the message without its advice.
         options: added to the command line, they keep the protection; empty if none can.
+        changing: added to the command line, they make the change.
     """
 
-    def __init__(self, message: str, reason: str = "", options: tuple[str, ...] = ()) -> None:
+    def __init__(
+        self,
+        message: str,
+        reason: str = "",
+        options: tuple[str, ...] = (),
+        changing: tuple[str, ...] = ("--change-protection",),
+    ) -> None:
         super().__init__(message)
         self.reason = redacted(reason)
-        self.options = options
+        self.options, self.changing = options, changing
 
 
 class SaveError(StateError):

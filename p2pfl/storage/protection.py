@@ -229,7 +229,7 @@ def protect(
         _report(change, before, budget, config.swarm)
         log.warning("%s", change)
         changes += (f"{datetime.now(UTC).isoformat(timespec='seconds')} {change}",)
-    elif config.change_protection and not (roster and roster.roster is None):
+    elif config.change_protection and not (access.is_changed or (roster and roster.roster is None)):
         log.warning("--change-protection changes nothing; leave it out, or it will hide a mistake")
     elif stored is None and marks and (before.access == "unknown" or before.privacy is None):
         log.warning(
@@ -683,7 +683,7 @@ def _inferred(path: Path) -> Protection:
     """The protection of the latest start, as far as the other files tell it."""
     privacy = _privacy_of_task(path)
     try:
-        invitation = Invitation.parse(read_bounded(path / INVITATION_FILE).decode())
+        invitation = Invitation.from_text(read_bounded(path / INVITATION_FILE).decode())
     except OSError, ConfigError, UnicodeDecodeError:
         return Protection(access="unknown", privacy=privacy)
     if invitation.key is not None:

@@ -264,11 +264,18 @@ def answer_of(request: Path, question: str, fix: str) -> dict[str, Any]:
         answer = ask_question(request, question)
     except OSError as error:
         raise StateError(f"cannot write to {request.parent}: {error.strerror}") from None
-    if answer is None:
-        raise StateError(
-            f"the node of {request.parent} does not answer, as with an earlier p2pfl; {fix}"
-        )
-    return answer
+    if answer is not None:
+        return answer
+    with suppress(OSError):
+        if not is_in_use(request.parent):
+            raise StateError(
+                f"the node of {request.parent} has stopped before it answered, so the command may "
+                "or may not have taken effect; start the node, and repeat the command"
+            )
+    raise StateError(
+        f"the node of {request.parent} runs, but has not answered for {_SILENT_S:g} s; repeat the "
+        f"command, and if it stays silent, {fix}"
+    )
 
 
 def request_export(directory: Path, choice: str | None = None) -> None:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 from contextlib import AsyncExitStack
+from unittest.mock import patch
 
 import p2pfl
 from p2pfl.access.files import node_ring
@@ -27,14 +29,22 @@ class Devices(AsyncExitStack):
     def __init__(self, folder):
         super().__init__()
         self.folder = folder
-        self.nodes = {}
+        self.nodes, self.paths = {}, {}
 
-    async def start(self, name, *peers, **options):
+    async def start(self, name, *peers, on=None, **options):
+        """`on` names another device, which has a disk of its own, and so its own home."""
+        if on is None:
+            return await self._start(name, peers, {"state_dir": self.folder / name} | options)
+        options = {"state_dir": self.folder / on / "volume" / name} | options
+        with patch.dict(os.environ, XDG_STATE_HOME=str(self.folder / on / "home")):
+            return await self._start(name, peers, options)
+
+    async def _start(self, name, peers, options):
+        self.paths[name] = options["state_dir"]
         options = {"key": None if "join" in options else KEY.text, "swarm": "shop"} | options
         options = {"task": "digits-linear", "mdns": False, "bind": "127.0.0.1"} | options
         starting = p2pfl.start_node(
             name=name,
-            state_dir=self.folder / name,
             peers=[self.nodes[one].address for one in peers],
             step_s=0.05,
             **options,
@@ -42,17 +52,17 @@ class Devices(AsyncExitStack):
         self.nodes[name] = await self.enter_async_context(starting)
         return self.nodes[name]
 
-    async def meet(self, *names):
-        """Start nodes, and wait until each has all on its list."""
+    async def meet(self, *names, apart=False):
+        """Start nodes, with `apart` each on its own device, and wait until each lists all."""
         for place, name in enumerate(names):
-            await self.start(name, *names[:place])
+            await self.start(name, *names[:place], on=name if apart else None)
         await come_true(lambda: all(len(self.ring(one).members) == len(names) for one in names))
 
     def ring(self, name):
         return self.nodes[name].node.transport.handover.holder.ring
 
     def saved_ring(self, name):
-        return node_ring(self.folder / name)
+        return node_ring(self.paths[name])
 
     def sees(self, name):
         return {peer.name for peer in self.nodes[name].peers}
@@ -61,7 +71,7 @@ class Devices(AsyncExitStack):
         return " ".join(self.nodes[name].status()["warnings"])
 
     async def ask(self, name, **question):
-        request = self.folder / name / KEYS_REQUEST
+        request = self.paths[name] / KEYS_REQUEST
         return await asyncio.to_thread(answer_of, request, json.dumps(question), "")
 
     async def lock_out(self, at, *members, shown=None):

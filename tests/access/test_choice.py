@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from p2pfl.access import files
+from p2pfl.access.files import Origin
 from p2pfl.access.ring import LockOut, Member, Ring
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.keys import SwarmKey
@@ -51,7 +52,7 @@ async def test_a_directory_of_0_17_has_its_key_in_the_invitation(devices):
 
 async def test_a_directory_that_has_run_open_is_refused_until_its_user_chooses(devices):
     assert await tag_after(devices, "anna", open=True) is None
-    with pytest.raises(ProtectionError, match=r"add --open .* add --closed .* --join CODE"):
+    with pytest.raises(ProtectionError, match=r"--join CODE.* add --open .* add --closed"):
         await tag_after(devices, "anna")
     tag = await tag_after(devices, "anna", open=False)
     assert tag is not None and await tag_after(devices, "anna") == tag
@@ -71,7 +72,9 @@ async def test_open_excludes_a_key_and_is_needed_for_an_open_invitation(devices)
 
 async def test_the_later_key_wins_over_an_old_key_file_but_not_over_a_new_one(devices, caplog):
     await tag_after(devices, "anna", key=KEY.text)
-    files.save_node_ring(devices.folder / "anna", devices.ring("anna").changed(LATER, (), {}))
+    files.save_node_ring(
+        devices.folder / "anna", devices.ring("anna").changed(LATER, (), {}), Origin()
+    )
     with caplog.at_level(logging.WARNING):
         assert await tag_after(devices, "anna", key=KEY.text) == LATER.tag
     assert f"{KEY.tag} was replaced in this swarm" in caplog.text
@@ -94,7 +97,7 @@ async def test_after_a_dispute_a_node_starts_only_when_its_user_says_so(devices)
     await tag_after(devices, "clara", key=KEY.text)
     first, second = "a" * 32, "b" * 32
     out = {first: LockOut(name="anna", by=second), second: LockOut(name="boris", by=first)}
-    files.save_node_ring(devices.folder / "clara", Ring.of(KEY).changed(LATER, (), out))
+    files.save_node_ring(devices.folder / "clara", Ring.of(KEY).changed(LATER, (), out), Origin())
     with pytest.raises(ProtectionError, match=r"anna .* and boris .* have locked each other out"):
         await tag_after(devices, "clara")
     assert await tag_after(devices, "clara", change_protection=True) == LATER.tag
@@ -117,8 +120,8 @@ async def test_a_user_without_a_writable_home_gets_a_key_for_the_one_node(device
 
 
 def test_the_users_ring_lists_this_devices_nodes_only_from_a_change_of_key_on():
-    here, ring = "d" * 16, files.made_users_ring("shop")
-    sleeper, trial = ({digit * 32: Member(name="anna", device=here)} for digit in "ab")
+    here, ring = Origin(device="d" * 16), files.made_users_ring("shop")
+    sleeper, trial = ({digit * 32: Member(name="anna", device=here.device)} for digit in "ab")
     files.update_users_ring("shop", ring := ring.with_members(sleeper), here)
     assert not files.users_ring("shop").members
     files.update_users_ring("shop", ring := ring.changed(LATER, sleeper, {}), here)

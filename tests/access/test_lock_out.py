@@ -17,6 +17,7 @@ from p2pfl.cli import pair, retire
 from p2pfl.cli.inspect import format_status
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.lan.credentials.code_text import new_code
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
 from p2pfl.lan.transport.listener import server_name_for
@@ -60,7 +61,7 @@ async def test_the_others_train_on_the_sleeper_returns_and_the_lost_device_does_
     before = flows(anna)
     await come_true(lambda: flows(anna) > before + 2)
     await devices.start("clara", "boris")
-    await devices.start("thief", "anna")
+    await devices.start("thief", "anna", on="stolen")
     await come_true(lambda: devices.sees("anna") == {"boris", "clara"})
     await come_true(lambda: "not confirmed" not in devices.warnings("anna"))
     await come_true(lambda: "this node was locked out" in devices.warnings("laptop"))
@@ -124,13 +125,10 @@ async def test_a_stream_that_was_opened_under_the_old_key_ends(devices):
     await come_true(writer.transport.is_closing)
 
 
-async def test_all_nodes_of_the_lost_device_go_and_only_the_approved_get_the_key(
-    devices, monkeypatch
-):
+async def test_all_nodes_of_the_lost_device_go_and_only_the_approved_get_the_key(devices):
     await devices.meet("anna", "boris")
-    monkeypatch.setattr(files, "device_mark", lambda _: "d" * 16)
     for name in ("laptop", "second"):
-        await devices.start(name, "anna")
+        await devices.start(name, "anna", on="laptop")
     await come_true(lambda: len(devices.ring("anna").members) == 4)
     plan = await devices.ask("anna", verb="foresee", members=["laptop"])
     assert names(plan["locked_out"]) == ["laptop", "second"] and names(plan["members"]) == ["boris"]
@@ -173,13 +171,13 @@ async def test_a_full_disk_refuses_the_command_and_changes_nothing(devices, monk
 async def test_a_node_that_hears_of_two_that_lock_each_other_out_stops(devices):
     first, second = "a" * 32, "b" * 32
     out = {first: LockOut(name="anna", by=second), second: LockOut(name="boris", by=first)}
-    theirs = Ring.of(KEY).changed(codes.key_of(codes.new_code()), (), out)
+    theirs = Ring.of(KEY).changed(codes.key_of(new_code()), (), out)
     with pytest.raises(ProtectionError, match="have locked each other out"):
         async with type(devices)(devices.folder) as own:
             clara = await own.start("clara")
             await ask(clara.address, Credentials.observer(KEY), calls.KEYS_PATH, theirs.encode())
             await clara.stopped()
-    assert devices.saved_ring("clara").dispute() is not None
+    assert own.saved_ring("clara").dispute() is not None
 
 
 async def test_a_device_that_is_found_again_needs_a_new_id(devices):

@@ -14,6 +14,7 @@ from p2pfl.access.holder import KeyHolder
 from p2pfl.access.pairing import redeem
 from p2pfl.access.ring import Ring
 from p2pfl.errors import ConfigError, ProtectionError
+from p2pfl.lan.credentials.code_text import new_code
 from p2pfl.lan.credentials.keys import SwarmKey
 from tests.access.devices import KEY, come_true
 
@@ -25,16 +26,16 @@ async def test_a_code_brings_swarm_and_key_once(devices, home):
     await come_true(lambda: devices.sees("anna") == {"boris"})
     assert boris.status()["swarm"] == "shop" and files.users_ring("shop").key == KEY
     await boris.stop()
-    await devices.start("boris", join=code, swarm=None)  # as a service does, with the same command
-    shutil.rmtree(home)
+    shutil.rmtree(home)  # as in a container that is made anew
+    await devices.start("boris", join=code, swarm=None)
     with pytest.raises(ConfigError, match="was used already"):
-        await devices.start("clara", "anna", join=code)
+        await devices.start("clara", "anna", on="other", join=code)
 
 
 async def test_a_wrong_an_expired_and_a_cancelled_code_are_told_apart(devices, monkeypatch):
     await devices.start("anna")
     with pytest.raises(ConfigError, match=r"no node knows this pairing code .*did not give it out"):
-        await devices.start("boris", "anna", join=codes.new_code())
+        await devices.start("boris", "anna", join=new_code())
     code = await devices.code("anna")
     await devices.lock_out("anna")
     with pytest.raises(ConfigError, match="was cancelled"):
@@ -46,7 +47,7 @@ async def test_a_wrong_an_expired_and_a_cancelled_code_are_told_apart(devices, m
 
 
 async def test_mdns_finds_the_node_of_a_code_also_if_that_has_no_data(devices):
-    swarm, here = f"shop-{codes.new_code()}", {"mdns": True, "interfaces": ["lo"]}
+    swarm, here = f"shop-{new_code()}", {"mdns": True, "interfaces": ["lo"]}
     await devices.start("relay", swarm=swarm, no_data=True, task=None, **here)
     await devices.start("boris", join=await devices.code("relay"), swarm=None, **here)
     await come_true(lambda: devices.sees("boris") == {"relay"})
@@ -74,11 +75,10 @@ async def test_a_device_that_began_alone_is_paired_without_a_question(devices):
     assert devices.ring("boris").key == KEY
 
 
-async def test_a_member_of_another_swarm_is_asked_first(devices, monkeypatch):
-    other = {"key": codes.key_of(codes.new_code()).text}
+async def test_a_member_of_another_swarm_is_asked_first(devices):
+    other = {"key": codes.key_of(new_code()).text}
     await devices.start("boris", **other)
-    monkeypatch.setattr(files, "device_mark", lambda _: "d" * 16)
-    await devices.start("dora", "boris", **other)
+    await devices.start("dora", "boris", on="other", **other)
     await come_true(lambda: len(devices.ring("boris").members) == 2)
     await devices.nodes["boris"].stop()
     await devices.start("anna")
@@ -96,7 +96,7 @@ async def test_an_open_swarm_has_no_codes(devices):
 
 
 async def test_two_swarms_of_one_name_say_how_to_become_one(devices):
-    here = {"swarm": f"shop-{codes.new_code()}", "mdns": True, "interfaces": ["lo"]}
+    here = {"swarm": f"shop-{new_code()}", "mdns": True, "interfaces": ["lo"]}
     await devices.start("anna", **here)
     await devices.start("boris", key=None, **here)
     await devices.start("clara", key=None, open=True, **here)
@@ -105,12 +105,10 @@ async def test_two_swarms_of_one_name_say_how_to_become_one(devices):
     assert "in place of --open" in devices.warnings("clara")
 
 
-async def test_a_refused_pairing_leaves_the_key_of_the_users_further_nodes(devices, monkeypatch):
+async def test_a_refused_pairing_leaves_the_key_of_the_users_further_nodes(devices):
     await devices.start("boris", key=None)
     ours = devices.ring("boris").key
-    with monkeypatch.context() as elsewhere:
-        elsewhere.setattr(files, "device_mark", lambda _: "d" * 16)
-        await devices.start("dora", "boris", key=ours.text)
+    await devices.start("dora", "boris", on="other", key=ours.text)
     await come_true(lambda: len(files.users_ring("shop").members) == 1)
     await devices.nodes["boris"].stop()
     await devices.start("anna")
@@ -156,10 +154,10 @@ async def test_a_robust_node_is_asked_first_since_it_knows_no_list(devices):
 
 async def test_two_starts_of_one_user_share_a_code(devices):
     anna = await devices.start("anna")
-    code = await devices.code("anna")
+    code = codes.key_of(await devices.code("anna"))
     config = p2pfl.DeviceConfig(task="digits-linear", mdns=False, peers=(anna.address,))
     both = await asyncio.gather(*(asyncio.to_thread(redeem, code, config) for _ in range(2)))
-    assert [ring.key for _, ring in both] == [KEY, KEY]
+    assert [one.ring.key for one in both] == [KEY, KEY]
 
 
 async def test_a_key_that_was_replaced_by_hand_reaches_no_further_node(devices):

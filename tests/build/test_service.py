@@ -30,6 +30,7 @@ def points(**names):
 def start(tmp_path):
     def start(name="anna", **options):
         usual = {"task": points(), "interface": "lo", "train": {"evaluate_every_s": 0.1}}
+        usual["swarm"] = "porch"
         return p2pfl.start_node(
             name=name, state_dir=tmp_path / name, **{"mdns": False} | usual | options
         )

@@ -80,7 +80,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             "certificate swarm.key: not a certificate",
         ),
         (("--set", f"key={KEY.text}"), "unknown key 'key'"),
-        (("--join", ""), "invitation: it does not begin with 'p2pfl-invite-'"),
+        (("--join", ""), "neither a code from `p2pfl pair` nor an invitation"),
         (("--join", KEYED.text[:-5]), "a letter is wrong, swapped or missing"),
         (("--join", KEYED.text, "--swarm", "attic"), "leave --swarm out"),
         (("--join", KEYED.text, "--key", SwarmKey.new().text), "belong to different swarms"),

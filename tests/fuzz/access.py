@@ -16,7 +16,7 @@ from p2pfl.access.holder import KeyHolder
 from p2pfl.access.ring import RING_BYTES_MAX, LockOut, Member, Ring
 from p2pfl.errors import ConfigError, PeerError, StateError, WireError
 from p2pfl.lan.credentials.invitation import Invitation
-from p2pfl.lan.credentials.keys import SwarmKey, typed_letters
+from p2pfl.lan.credentials.keys import SwarmKey, typed_letters, visible
 from p2pfl.lan.transport.listener import server_name_for, tag_named_in
 from tests.fuzz.feeding import Target, may_raise
 
@@ -58,6 +58,7 @@ def _ring_file(data: bytes, folder: Path) -> None:
     (folder / files.RING_FILE).write_bytes(data)
     (folder / files.RING_FILE).chmod(0o600)
     assert files.node_ring(folder) is not None, "a new key would be made in its place"
+    files.node_origin(folder)
 
 
 def _pairing(data: bytes, _: Path) -> None:
@@ -75,13 +76,15 @@ def _code(data: bytes, _: Path) -> None:
     """scrypt is left out, since it would take all the time, and reads only twelve letters."""
     text = data.decode("utf-8", "surrogateescape")
     scrypt = SimpleNamespace(derive=lambda letters: letters.ljust(16))
-    codes.is_code(text)
     with patch.object(codes, "Scrypt", lambda *_, **__: scrypt):
-        assert codes.key_of(text).secret.strip().decode() == typed_letters(text)[:12]
+        found = codes.read_join(text)
+    if isinstance(found, SwarmKey):
+        assert found.secret.strip().decode() in typed_letters(re.sub(r"[\W_]", "", visible(text)))
 
 
 def _codes() -> list[bytes]:
-    return [b"0XVW-XF5C-SKNW-4", b" oxvw xf5c sknw 4\n", b"0XVW-XF5C-SKWN-4", b"./0XVWXF5CSKNW4"]
+    pasted = b"use **0XVW-XF5C-SKNW-4**, please", b"./0XVWXF5CSKNW4"
+    return [b"0XVW-XF5C-SKNW-4", b" oxvw xf5c sknw 4\n", b"0XVW-XF5C-SKWN-4", *pasted]
 
 
 def _hello(data: bytes, _: Path) -> None:

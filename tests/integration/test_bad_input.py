@@ -62,11 +62,14 @@ def folder(tmp_path: Path) -> Path:
 
 
 def tree(folder: Path) -> Mapping[str, bytes | None]:
-    """All files with their bytes, and all directories; Python's own cache is not ours."""
+    """All files with their bytes, and all directories; Python's own cache is not ours.
+
+    A start that fails late may leave the user's new key for its work, and no more.
+    """
     return {
         str(path.relative_to(folder)): path.read_bytes() if path.is_file() else None
         for path in folder.rglob("*")
-        if "__pycache__" not in path.parts
+        if "__pycache__" not in path.parts and not path.match("home/p2pfl/default/.keyring-*.json")
     }
 
 
@@ -80,7 +83,7 @@ def refused(
     """The error of `p2pfl node` with these options; checks its form, and that no file changes."""
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_STATE_HOME", str(folder / "home"))
-    made_users_ring("default")  # a start that fails late may leave the user's new key, and no more
+    made_users_ring("default")  # its folder and its lock
 
     def refused(*options: str, state: str = "state") -> str:
         before = tree(folder)

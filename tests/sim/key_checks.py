@@ -6,7 +6,8 @@ At any time:
 - a key gets only to the devices that its command has listed, and to those that a holder of it has
   paired or invited since; so none gets to a member that a thief adds under an earlier key;
 - of the members that its node surely knows, a command lists all but those of the lost device;
-- no restart goes back on a key that the node has used;
+- no restart goes back on a key that the node has used, and neither does a new state directory;
+- a node withholds its packets only if a change has not listed it;
 - a member counts as confirmed only if it has had the key;
 - a node stops only if two members have locked each other out.
 
@@ -16,6 +17,7 @@ The exceptions are those of docs/keys.md and SECURITY.md:
 - an id that anybody has locked out, be that a thief;
 - an id that a change has not listed, until it is paired again: it was denied or retired, or was
   paired where the change had not arrived;
+- a node that has heard of such a change, even if all who have that key are away;
 - a denied id, and a node of the last release once the key has changed;
 - a device with an invitation, which holds no earlier key, until it has met a member.
 
@@ -88,6 +90,22 @@ class KeyChecks:
             self._fail(f"d{end.host.place} has gone back on a key that it has used")
         self.look_at(end)
 
+    def on_move(self, before, end):
+        """A node has got a new state directory beside its old one."""
+        used = before.keys and self._used.get(before.credentials.node)
+        if used and used.follows(end.ring):
+            self._fail(f"d{end.host.place} has gone back on a key in a new state directory")
+        if used and not used.is_related_to(end.ring):
+            self._fail(f"d{end.host.place} has left its swarm in a new state directory")
+
+    def on_key_file(self, key, ends):
+        """The operator gives a key to these nodes, which take it by themselves."""
+        nodes = frozenset(one.credentials.node for one in ends)
+        change = self.changes[key.secret.hex()] = Change("", nodes, frozenset(), "a new key file")
+        for end in ends:
+            self._survived[end.credentials.node].add(change)
+            self._due[end.home].add(change)
+
     def on_change(self, end, kept, lost):
         """Note a change before it is saved."""
         by, place, ring = end.credentials.node, end.host.place, end.ring
@@ -157,11 +175,14 @@ class KeyChecks:
         ends = [one for one in ends if one.credentials.node not in self.lost]
         for end in ends:
             self.look_at(end)
+            is_listed = self._survived[end.credentials.node] >= set(self.changes.values())
+            if end.is_withholding and is_listed and self.is_whole(end.ring):
+                self._fail(f"d{end.host.place} withholds its packets, though all keys are for it")
         known = set().union(*(self._changes_in(one.ring) for one in ends if one.keys))
         return [
             one
             for one in ends
-            if self._survived[one.credentials.node] >= known
+            if self._survived[one.credentials.node] >= known and not one.is_withholding
             if (self.is_whole(one.ring) if one.keys else not known)
         ]
 

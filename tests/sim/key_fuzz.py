@@ -3,21 +3,24 @@
 Devices join by a code, a key file or an invitation, or beside another node of their user. Keys
 change and devices are locked out amid the mishaps of `fleet_fuzz.py`, also across a split and past
 sleepers, and the power may fail in the middle. A lost device runs on, and its thief gives the same
-commands. `key_checks.py` says what must hold, and `key_world.py` how the product's code runs here.
+commands. Towards the end, homes stop lasting, all get new state directories, or a new key is
+written over the key files. `key_checks.py` says what must hold, and `key_world.py` how the
+product's code runs here.
 """
 
 import asyncio
+import shutil
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
-from p2pfl.access import files
-from p2pfl.access.choice import choose, tell_further_nodes
+from p2pfl.access import files, redeemed
+from p2pfl.access.choice import choose, settle
+from p2pfl.access.codes import read_join
 from p2pfl.access.keeping import Keys
 from p2pfl.access.pairing import redeem
-from p2pfl.access.ring import Ring
 from p2pfl.config import DeviceConfig, NodeConfig
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import Access
@@ -52,8 +55,11 @@ MEETING_S = 240.0
 
 OF_KEYS = ("lock_out", "change_key", "sleep_through_changes", "lock_out_across_split")
 OTHERS = (*fleet_fuzz.OF_DEVICES, "restart_all", "wipe", "put_back", "retire", "deny", "allow")
+OF_DISKS = ("lose_homes", "change_model", "overwrite_key_files", "join_in_two_tries")
+PASTED = ("{}", "**{}**", "({}).", "p2pfl node task.py --join {} --name boris")
 _PATIENCES_S = (0.1, 0.1, 1.0, 12.0)
 """The operator does not always wait for a command's end before the next action."""
+_READING_S = 3.0
 _MIDDLE_S = 0.06
 """A pairing, or a key's way to the members that are here, takes about so long."""
 
@@ -68,6 +74,8 @@ def plan_of(seed):
     for one in of_keys:
         actions = [one, *(pick(rng, kinds) for _ in range(rng.integers(4)))]
         plan += [*map(str, rng.permutation(actions)), CALM]
+    for one in rng.permutation(OF_DISKS)[:2]:
+        plan += [str(one), CALM]
     return [(kind, (seed, 154, place)) for place, kind in enumerate(plan)]
 
 
@@ -76,13 +84,13 @@ class Command:
     """How a device's node is started.
 
     Attributes:
-        paired: the ring that its code has brought.
+        code: the key of its pairing code.
         is_new: it has not been run yet.
     """
 
     home: str
     given: Access = Access()  # noqa: RUF009 (it is frozen)
-    paired: Ring | None = None
+    code: SwarmKey | None = None
     is_new: bool = True
 
 
@@ -101,6 +109,7 @@ class KeyedFleet(Fleet):
         self._has_key_file = bool(kinds.older) or rng.random() < 0.3
         self._mishaps = pick(rng, [0, 0.3, 0.6])
         self._commands, self._ring_backups, self._ids = {}, {}, set()
+        self._has_lasting_homes, self._tries_again = True, False
         self.agreed = 0
         """The calms after which several members had one later key."""
 
@@ -108,7 +117,7 @@ class KeyedFleet(Fleet):
         return False
 
     def play(self, plan):
-        with scratch() as self._folder, self.world.patched():
+        with scratch() as self._folder, self.world.patched(CONFIG.swarm):
             return super().play(plan)
 
     async def _watch(self): ...
@@ -131,8 +140,8 @@ class KeyedFleet(Fleet):
                 return
             self._commands[host] = command
         command = self._commands[host]
-        end = self.world.ends[host] = End(host, self._folder / command.home)
-        end.path.mkdir(parents=True, exist_ok=True)
+        before = self.world.ends.get(host)
+        end = self.world.ends[host] = self._new_end(host, command.home)
         end.context().run(self._choose_key, end, command)
         is_new = host.disk.node not in self._ids or command.is_new
         self._ids.add(host.disk.node)
@@ -141,6 +150,18 @@ class KeyedFleet(Fleet):
             self._loops[host].resume = True  # one that has ended must say what it means
         await super()._start(host)
         self.key_checks.on_start(end, is_new=is_new)
+        if before is not None and before.path != end.path:
+            self.key_checks.on_move(before, end)
+
+    def _new_end(self, host, home):
+        end = End(host, self._folder / home, self.world.moves[host])
+        end.path.mkdir(parents=True, exist_ok=True)
+        is_shared = any(one.home == end.home for one in self._ends(Presence.UP, Presence.PAUSED))
+        if not (self._has_lasting_homes or is_shared):
+            shutil.rmtree(end.home / CONFIG.swarm, ignore_errors=True)
+            for file in end.home.glob(".code-*"):
+                file.unlink()
+        return end
 
     def _choose_key(self, end, command, *, change_protection=False):
         """Do what a start does, and what its errors tell the user to."""
@@ -149,10 +170,14 @@ class KeyedFleet(Fleet):
         if host.place in self.kinds.older:
             end.credentials = Credentials(host.disk.node, command.given.swarm_key)
             return
-        config = self._options(host, change_protection=change_protection)
+        config = self._options(end, change_protection=change_protection)
+        paired = command.code and redeemed.once(command.code, end.path, _spent)
+        if command.given.swarm_key and not paired:
+            files.write_private(key_file := end.path / "swarm.key", command.given.swarm_key.text)
+            config = config.model_copy(update={"key_file": str(key_file)})
         try:
-            access, ring = choose(config, command.given, end.path, command.paired)
-            own = files.node_ring(end.path)
+            choice = choose(config, command.given, end.path, paired and paired.ring)
+            access, ring, own = choice.access, choice.ring, files.node_ring(end.path)
             if own and own.key != ring.key and not (access.is_successor or change_protection):
                 assert command.is_new, "the same command as before is refused"
                 raise ProtectionError("another key", reason="", options=())
@@ -167,12 +192,15 @@ class KeyedFleet(Fleet):
         else:
             self.key_checks.first = self.key_checks.first or ring.secret
             end.credentials = Credentials(host.disk.node, ring.key)
-            tell_further_nodes(config, ring, end.path, is_paired=command.paired is not None)
-            end.keys = Keys(ring, end.credentials, config, end.path, is_study=False)
+            origin = settle(config, choice, end.path, is_paired=bool(paired))
+            end.keys = Keys(ring, origin, end.credentials, config, end.path, is_study=False)
+            if paired:
+                paired.keep(end.path)
             self._watch_changes(end)
 
-    def _options(self, host, **options):
-        return DeviceConfig(task="any", swarm=CONFIG.swarm, name=host.name, open=False, **options)
+    def _options(self, end, **options):
+        options |= {"name": end.host.name, "state_dir": str(end.path)}
+        return DeviceConfig(task="any", swarm=CONFIG.swarm, open=False, **options)
 
     def _watch_changes(self, end):
         holder, checks = end.keys.holder, self.key_checks
@@ -201,7 +229,7 @@ class KeyedFleet(Fleet):
             if other.place not in self.kinds.older:
                 self._tell(f"d{host.place} is another node of the user of d{other.place}")
                 command = self._commands[other]
-                return Command(command.home) if command.paired else command
+                return Command(command.home) if command.code else command
         if not (able := [one for one in self._able() if not one.host.site]):
             return None
         at = pick(rng, able)
@@ -216,25 +244,28 @@ class KeyedFleet(Fleet):
         if not (answer := await self._ask(at, max(_PATIENCES_S), verb="pair")):
             return None
         self._tell(f"d{host.place} gets a code from d{at.host.place}")
-        end = End(host, self._folder / home)
-        end.home.mkdir(exist_ok=True)
-        self.world.plug_in(end, self.world.network.attach(host.address, host.context))
-        end.wire.site = host.site
-        options = self._options(host, mdns=False, peers=answer["addresses"])
+        code = read_join(PASTED[len(self.story) % len(PASTED)].format(answer["code"]))
 
-        async def redeeming():
+        async def redeeming(end):
+            options = self._options(end, mdns=False, peers=answer["addresses"])
             try:
-                return await in_thread(end.context().run, redeem, answer["code"], options)
+                return await in_thread(end.context().run, redeem, code, options)
             except ConfigError as error:
                 self._tell(f"d{host.place} is not paired: {error}")
+                if "used already" in str(error):
+                    self.checks.fail(f"a start of d{host.place} that failed has spent its code")
 
-        async with self._perhaps_a_mishap([at, end]):
-            found = await self._tasks.create_task(redeeming(), context=end.context())
+        for is_last in (False, True) if self._tries_again else (True,):
+            end = self._new_end(host, home)
+            self.world.plug_in(end, self.world.network.attach(host.address, host.context))
+            end.wire.site = host.site
+            end.dies = None if is_last else pick(self.rng, [BEFORE_WRITING, AFTER_WRITING])
+            async with self._perhaps_a_mishap([at, end]):
+                found = await self._tasks.create_task(redeeming(end), context=end.context())
         if found is None or end.is_dead:
             return None
-        invitation, ring = found
-        self.key_checks.on_admission(end.home, ring)
-        return Command(home, Access(invitation.key), ring)
+        self.key_checks.on_admission(end.home, found.ring)
+        return Command(home, Access(found.invitation.key), code)
 
     async def pair_again(self):
         """Pair the devices that were left out or are found again, as their warning says."""
@@ -262,6 +293,44 @@ class KeyedFleet(Fleet):
                 (self.world.ends[host].path / files.RING_FILE).write_bytes(ring)
                 self.world.forget_identity(host)
             await self._start(host)
+
+    # --- disks -----------------------------------------------------------------------------------
+
+    async def lose_homes(self):
+        """Only state directories last from now on. A device gets a second one, and is then lost."""
+        self._tell("no home lasts any more")
+        self._has_lasting_homes, self.world.keeps_old_directories = False, True
+        await self.restart_all()
+        hosts = [one.host for one in self._keyed_members() if one.keys]
+        if others := [host for host in hosts[1:] if not self._is_only_link(host)]:
+            await self._wipe([moved := pick(self.rng, others)])
+            await self.calm()
+            await self._change_at(self.world.ends[hosts[0]], [moved])
+
+    async def change_model(self):
+        """All that run get a new state directory beside the old one, and keep their commands."""
+        self.world.keeps_old_directories = True
+        await self._wipe(self._hosts(Presence.UP))
+
+    async def join_in_two_tries(self):
+        """The power fails while a device stores what its code has brought."""
+        self._tries_again = True
+        await self.join()
+
+    async def overwrite_key_files(self):
+        """The running members that have a key file get a new key in it."""
+        key, ends = SwarmKey(self.rng.bytes(16)), self._keyed_members()
+        commands = {one: self._commands[one.host] for one in ends if one.keys}
+        ends = [one for one, its in commands.items() if its.given.swarm_key and not its.code]
+        self._tell(f"{[one.host.place for one in ends]} get the key {key.tag[:4]} in their file")
+        self.key_checks.on_key_file(key, ends)
+        for end in ends:
+            (end.path / "swarm.key").write_text(key.text)
+            self._commands[end.host] = replace(commands[end], given=Access(key))
+        await asyncio.sleep(_READING_S)
+        for end in ends:
+            if not (end.is_dead or end.ring.knows(key)):
+                self.checks.fail(f"d{end.host.place} ignores its key file")
 
     # --- changes of key --------------------------------------------------------------------------
 
@@ -297,8 +366,7 @@ class KeyedFleet(Fleet):
                 self.world.sleep(host)
             else:
                 self._tell(f"  d{host.place} loses power")
-                self.world.kill(host, silently=True)
-                end.wire.is_unplugged = True
+                self.world.cut_power(end)
 
         timer = None
         if how in (BEFORE_WRITING, AFTER_WRITING):
@@ -387,6 +455,10 @@ class KeyedFleet(Fleet):
             len(members) > 1 and members[0].credentials.swarm_key.secret.hex() != checks.first
         )
         checks.after_calm(members)
+
+
+def _spent(_):
+    raise AssertionError("a restart needs its code again")
 
 
 def _kinds_of(seed):

@@ -2,7 +2,8 @@
 
 What stands in for TLS does what the listener and the connector do:
 
-- a packet needs the same current key at both ends, and neither end may have locked the other out;
+- a packet needs the same current key at both ends, and neither end may have locked the other out,
+  or have heard that the key was replaced;
 - a change of key ends the node's connections;
 - a call for a ring names a key, and gets through if the callee has credentials under it.
 
@@ -11,6 +12,7 @@ What stands in for TLS does what the listener and the connector do:
 
 import asyncio
 import json
+from collections import Counter
 from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -23,7 +25,7 @@ from unittest.mock import patch
 
 from aiohttp import web
 
-from p2pfl.access import calls, choice, codes, files, keeping, pairing, redeemed
+from p2pfl.access import calls, choice, codes, files, keeping, nearby, pairing, redeemed
 from p2pfl.access.strangers import Strangers
 from p2pfl.build.key_services import _answer
 from p2pfl.core.membership.naming import name_tag
@@ -36,7 +38,7 @@ from p2pfl.errors import (
     PeerUnreachable,
     ProtectionError,
 )
-from p2pfl.lan.credentials import keys
+from p2pfl.lan.credentials import code_text, keys
 from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.discovery.announcement import keyed_name
 from p2pfl.ports import PeerAnnouncement
@@ -70,6 +72,15 @@ class Credentials:
         self.swarm_key = swarm_key
 
 
+class Caller(str):
+    """The private key with which a code is asked for; it is its own id."""
+
+    __slots__ = ()
+
+    def pem(self):
+        return self.encode()
+
+
 class End:
     """One process on a device; to `Keys` it is the `HttpTransport`.
 
@@ -84,9 +95,9 @@ class End:
 
     proxy = handover = wire = keys = credentials = dies = question = None
 
-    def __init__(self, host, home):
+    def __init__(self, host, home, moves):
         self.host, self.home = host, home
-        self.path = home / f"d{host.place}"
+        self.path = home / f"d{host.place}-{moves}"
         self.mounts, self.routes = [], {}
         self.rekeyed = 0
         self.questions = asyncio.Queue()
@@ -108,8 +119,13 @@ class End:
 
     def on_foreign(self, address): ...
 
+    @property
+    def is_withholding(self):
+        return self.handover is not None and self.handover.is_withholding()
+
     def bars(self, other):
-        return self.handover is not None and self.handover.is_locked_out(other.credentials.node)
+        is_locked_out = self.handover and self.handover.is_locked_out(other.credentials.node)
+        return is_locked_out or self.is_withholding
 
     def context(self):
         """Return the variables with which code runs in this process."""
@@ -254,20 +270,31 @@ class KeyedWorld(World):
 
     Attributes:
         ends: by host, the latest; it is set before the host starts.
+        moves: by host, how often it has got a new state directory beside the old one.
+        keeps_old_directories: a wipe is such a move, as for a changed model.
     """
 
     def __init__(self, checks, has_mdns, **arguments):
         super().__init__(**arguments)
         self.network = KeyedNetwork(self.rng("network"), arguments["conditions"], checks)
-        self.ends = {}
+        self.ends, self.moves = {}, Counter()
+        self.keeps_old_directories = False
         self._checks, self._has_mdns = checks, has_mdns
 
     def plug_in(self, end, wire):
         end.wire, self.network.ends[wire] = wire, end
 
+    def cut_power(self, end):
+        self.kill(end.host, silently=True)
+        if end.wire is not None:  # a process that pairs runs no node yet
+            end.wire.is_unplugged = True
+
     def wipe(self, host):
         super().wipe(host)
-        (self.ends[host].path / files.RING_FILE).unlink(missing_ok=True)
+        if self.keeps_old_directories:
+            self.moves[host] += 1
+        else:
+            (self.ends[host].path / files.RING_FILE).unlink(missing_ok=True)
 
     def _open(self, host, process, program):
         self.network.tasks = self._tasks
@@ -320,20 +347,28 @@ class KeyedWorld(World):
         ]
 
     @contextmanager
-    def patched(self):
+    def patched(self, swarm):
         """Give `p2pfl/access` this world's network, homes, chance and time."""
         rng, write = self.rng("keys"), files.write_private
 
         def write_unless_dead(path, text):
             end = END.get()
+            if path.suffix == ".caller":  # it holds no ring
+                write(path, text)
+                return
             if end.dies == BEFORE_WRITING:
-                self.kill(end.host, silently=True)
+                self.cut_power(end)
             if not end.is_dead:
                 write(path, text)
                 self._checks.look_at(end)
             if end.dies == AFTER_WRITING:
-                self.kill(end.host, silently=True)
+                self.cut_power(end)
             end.dies = None
+
+        def write_or_break_off(path, text):
+            write_unless_dead(path, text)
+            if END.get().is_dead:
+                raise OSError("a dead process does not go on to delete a file")
 
         def scrypt(*_, **__):  # the real one would take most of a story's time
             return SimpleNamespace(derive=lambda code: blake2b(code, digest_size=16).digest())
@@ -343,12 +378,14 @@ class KeyedWorld(World):
 
         chance = SimpleNamespace(token_bytes=rng.bytes, choice=partial(pick, rng))
         clocks = SimpleNamespace(monotonic=self.loop.time, time=self.loop.time)
-        credentials = SimpleNamespace(
-            member=Credentials, observer=lambda key: Credentials(rng.bytes(16).hex(), key)
+        credentials = SimpleNamespace(member=Credentials)
+        callers = SimpleNamespace(
+            new=lambda: Caller(rng.bytes(16).hex()), load=lambda path: Caller(path.read_text())
         )
+        marks = self.rng("marks")
         stand_ins = [
             (keys, "secrets", chance),
-            (codes, "secrets", chance),
+            (code_text, "secrets", chance),
             (codes, "time", clocks),
             (codes, "Scrypt", scrypt),
             (calls, "time", clocks),
@@ -360,11 +397,14 @@ class KeyedWorld(World):
             (choice, "access_of", access_of),
             (choice, "node_of", lambda _: END.get().host.disk.node),
             (files, "default_path", lambda *names: Path(END.get().home, *names)),
-            (files, "uuid", SimpleNamespace(getnode=lambda: 0)),
+            (nearby, "secrets", SimpleNamespace(token_hex=lambda size: marks.bytes(size).hex())),
+            (nearby, "swarm_of", lambda _: swarm),
+            (redeemed, "NodeKey", callers),
+            (redeemed, "locked", lambda _: nullcontext()),
             (files, "FileLock", lambda *_, **__: nullcontext()),
             (files, "write_private", write_unless_dead),
             (redeemed, "FileLock", lambda *_, **__: nullcontext()),
-            (redeemed, "write_private", write_unless_dead),
+            (redeemed, "write_private", write_or_break_off),
             (Invitation, "keep", lambda *_: None),
             (asyncio, "to_thread", at_once),
         ]

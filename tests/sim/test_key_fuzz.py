@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from p2pfl.access import files
+from p2pfl.access import files, nearby, redeemed
 from p2pfl.access.holder import KeyHolder
 from p2pfl.access.keeping import Keys
 from p2pfl.access.ring import Ring
@@ -45,13 +45,18 @@ def test_a_seed_tells_the_same_story_again():
     assert check(68) == check(68)
 
 
-def without_own_device(swarm, ring, device, update=files.update_users_ring):
-    others = {node: one for node, one in ring.members.items() if one.device != device}
-    update(swarm, ring.model_copy(update={"members": others}), device)
+def without_own_device(swarm, ring, origin, update=files.update_users_ring):
+    others = {node: one for node, one in ring.members.items() if one.device != origin.device}
+    update(swarm, ring.model_copy(update={"members": others}), origin)
 
 
 def only_first_hand(self, nodes, unlisted=Spreading._unlisted):
     return unlisted(self, [one for one in nodes if one in self._node.peers.alive_first_hand()])
+
+
+def only_at_home(self, folder, keep=redeemed.Redeemed.keep):
+    if folder == files.users_states():
+        keep(self, folder)
 
 
 PLANTED = {
@@ -84,7 +89,7 @@ PLANTED = {
     "all nodes are of other devices": (
         37,
         "a node of the lost device",
-        [(files, "device_mark", lambda _: "")],
+        [(nearby, "device_mark", lambda *_: "")],
     ),
     "the user's ring lacks this device": (
         68,
@@ -95,6 +100,31 @@ PLANTED = {
         82,
         "a member that it must know",
         [(Spreading, "_unlisted", only_first_hand)],
+    ),
+    "other state directories are not read": (
+        68,
+        "in a new state directory",
+        [(nearby, "kept_rings", lambda *_, **__: [])],
+    ),
+    "only the home has the mark": (
+        5,
+        "a node of the lost device",
+        [(nearby, "_stored_mark", lambda _: "")],
+    ),
+    "only the home has what a code brought": (
+        68,
+        "a restart needs its code again",
+        [(redeemed.Redeemed, "keep", only_at_home)],
+    ),
+    "each try is another caller": (
+        5,
+        "has spent its code",
+        [(redeemed, "_stored_key", lambda _: None)],
+    ),
+    "a key file is read once": (
+        44,
+        "ignores its key file",
+        [(KeyHolder, "replace_key", lambda *_: None)],
     ),
 }
 

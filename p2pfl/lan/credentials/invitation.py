@@ -16,6 +16,7 @@ import asyncio
 import hashlib
 import logging
 import os
+import re
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
@@ -29,6 +30,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.core.parameters import Layout
 from p2pfl.core.wire.messages import NO_MODEL
 from p2pfl.errors import ConfigError
+from p2pfl.lan.credentials.code_text import codes_in
 from p2pfl.lan.credentials.keys import (
     INVITATION,
     STUDY,
@@ -36,8 +38,9 @@ from p2pfl.lan.credentials.keys import (
     SwarmKey,
     decode,
     encode,
-    key_in,
+    found_in,
     kind_of,
+    uncommented,
 )
 from p2pfl.lan.credentials.secret_files import check_private
 from p2pfl.support.atomic_write import atomic_write
@@ -54,12 +57,14 @@ INVITATION_FILE = "invitation"
 ADDRESSES_MAX = 3
 """A few seed addresses suffice: gossip supplies the other members."""
 _UPDATE_EVERY_S = 5.0
-_KEY_TEXT_MAX = 4096
 
 STUDY_BYTES_MAX = 500_000
 """Of a study's text, with its task file."""
 STUDY_FILE_BYTES_MAX = 4 * STUDY_BYTES_MAX
 """Leaves room for the first line, and for a text that was saved as UTF-16 with CRLF."""
+
+_STUDY_LINE = re.compile(rf"^{STUDY.prefix}-", re.MULTILINE)
+_PATH_LIKE = re.compile(r"[/\\]|\w\.\w")
 
 _FIELDS = TypeAdapter(
     tuple[
@@ -92,12 +97,14 @@ class Access:
         cert: the certificate file, in a strict swarm.
         tag: the swarm's public identifier; None in an open swarm.
         is_successor: the key rightly follows the one with which the state directory last started.
+        is_changed: the choice of the key has needed `change_protection`.
     """
 
     swarm_key: SwarmKey | None = None
     cert: Path | None = None
     tag: str | None = None
     is_successor: bool = False
+    is_changed: bool = False
 
     @classmethod
     def of(
@@ -207,15 +214,21 @@ class Invitation:
             ConfigError: the text is mistyped, truncated, or not an invitation; or others can read
                 the key in its file.
         """
-        file = None
-        if kind_of(given) is None and _is_file_or_pipe(path := user_path(given)):
-            file, given = path, _read_file(path)
-        if kind_of(given) is not STUDY:
-            found = cls._unpack(decode(INVITATION, given))
+        return cls.from_text(*read_given(given))
+
+    @classmethod
+    def from_text(cls, given: str, file: Path | None = None) -> Invitation:
+        """Parse the invitation in a text, which has been read from `file` if one is given.
+
+        Raises:
+            as `parse`.
+        """
+        if (study := _STUDY_LINE.search(given)) is None and kind_of(given) is not STUDY:
+            found = cls._unpack(decode(INVITATION, found_in(uncommented(given), INVITATION)))
             if file is not None and found.key is not None:
                 check_private(file)
             return found
-        first, _, text = study_text(given).partition("\n")
+        first, _, text = study_text(given[study.start() if study else 0 :]).partition("\n")
         found = cls._unpack(decode(STUDY, first))
         if not found.swarm.endswith(f"-{study_digest(text)}"):
             raise ConfigError(
@@ -340,11 +353,17 @@ def read_study_file(path: Path, what: str) -> str:
     return read_user_text(path, what, STUDY_FILE_BYTES_MAX)
 
 
-def _is_file_or_pipe(path: Path) -> bool:
-    return path.exists() and not path.is_dir()
+def read_given(given: str) -> tuple[str, Path | None]:
+    """Return the text of the file or pipe that `--join` names, and its path; or else its own text.
 
-
-def _read_file(path: Path) -> str:
-    """Return the invitation in a file: all of a study's, and of another only its own lines."""
-    text = read_study_file(path, "invitation")
-    return text if kind_of(text) is STUDY else key_in(text[:_KEY_TEXT_MAX], path)
+    Raises:
+        ConfigError: the file cannot be read, or there is none under what can only be a path.
+    """
+    path = user_path(given)
+    if given and path.exists() and not path.is_dir():
+        return read_study_file(path, "invitation"), path
+    is_secret = kind_of(found_in(given, INVITATION)) is not None or codes_in(given)
+    if not is_secret and _PATH_LIKE.search(given):
+        why = "it is a folder" if os.path.isdir(path) else "no such file"
+        raise ConfigError(f"--join {path}: {why}; give a code, an invitation, or a file with one")
+    return given, None

@@ -6,8 +6,8 @@
     request         p2pfl-request-...   a node's public key, for issuing a certificate
 
 The encoding is Crockford's base 32 (no I, L, O or U; a typed O reads as 0) with a checksum; case,
-dashes, spaces and quotes are ignored. Secrets never appear in a `repr` or an error, since those
-reach logs.
+punctuation and the text around it are ignored. Secrets never appear in a `repr` or an error, since
+those reach logs.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ import secrets
 import stat
 import unicodedata
 from base64 import b32decode, b32encode
-from contextlib import suppress
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import accumulate
+from itertools import accumulate, islice
 from pathlib import Path
 
 from cryptography.exceptions import InternalError, InvalidSignature, UnsupportedAlgorithm
@@ -43,13 +43,15 @@ PUBLIC_BYTES, SIGNATURE_BYTES = 32, 64
 
 _TEXT_MAX = 2000
 _FILE_MAX = 4096
-_WRAPPED_LINES_MAX = 100
+PASTED_MAX = 1 << 16
+"""The characters of a mail or a note in which a key, an invitation or a code is looked for."""
+_CANDIDATES_MAX = 16
 _RFC_4648, _CROCKFORD = "ABCDEFGHIJKLMNOPQRSTUVWXYZ234567", "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 LETTERS = _CROCKFORD
 _TO_CROCKFORD = str.maketrans(_RFC_4648, _CROCKFORD)
 _FROM_CROCKFORD = str.maketrans(_CROCKFORD, _RFC_4648)
 _LOOKALIKES = str.maketrans("OIL", "011")
-_PUNCTUATION = "\"'`“”„‘’<>.−\\"
+_PUNCTUATION = "\"'`“”„‘’<>.-\\"
 
 
 # --- text ----------------------------------------------------------------------------------------
@@ -112,18 +114,25 @@ def decode(kind: Kind, text: str) -> bytes:
         raise ConfigError(
             f"{found.what} given ({found.prefix}-...), expected: {kind.what} ({kind.prefix}-...)"
         )
-    typed = _normalise(text).removeprefix(_normalise(kind.prefix)).translate(_LOOKALIKES)
-    try:
-        padded = typed.translate(_FROM_CROCKFORD) + "=" * (-len(typed) % 8)
-        data = b32decode(padded)[: -kind.check_bytes]
-    except ValueError:
-        data = b""
-    if _letters(kind, data) != typed or len(data) != (kind.nbytes or len(data)):
+    data = _checked(kind, _normalise(text))
+    if data is None:
         raise ConfigError(
             f"{kind.what}: a letter is wrong, swapped or missing, its checksum does not match; "
             "copy all of it again as it was printed"
         )
     return data
+
+
+def _checked(kind: Kind, bare: str) -> bytes | None:
+    """Return the data of a normalised text, or None unless its checksum matches."""
+    typed = bare.removeprefix(_normalise(kind.prefix)).translate(_LOOKALIKES)
+    try:
+        padded = typed.translate(_FROM_CROCKFORD) + "=" * (-len(typed) % 8)
+        data = b32decode(padded)[: -kind.check_bytes]
+    except ValueError:
+        return None
+    is_whole = _letters(kind, data) == typed and len(data) == (kind.nbytes or len(data))
+    return data if is_whole else None
 
 
 def kind_of(text: str) -> Kind | None:
@@ -137,45 +146,71 @@ def typed_letters(text: str) -> str:
     return _normalise(text).translate(_LOOKALIKES)
 
 
+def visible(text: str) -> str:
+    """Return a pasted text with plain letters and dashes, and without invisible characters."""
+    plain = unicodedata.normalize("NFKC", text[:PASTED_MAX]).replace("−", "-")
+    kinds = zip(plain, map(unicodedata.category, plain), strict=True)
+    return "".join("-" if kind == "Pd" else char for char, kind in kinds if kind != "Cf")
+
+
 def _normalise(text: str) -> str:
     """Upper case, without dashes, blanks, invisible characters and what a mail puts around it."""
-    plain = unicodedata.normalize("NFKC", text[:_TEXT_MAX])
-    kept = (char for char in plain if not char.isspace() and char not in _PUNCTUATION)
-    return "".join(char for char in kept if unicodedata.category(char) not in ("Pd", "Cf")).upper()
+    plain = visible(text[:_TEXT_MAX])
+    return "".join(
+        char for char in plain if not char.isspace() and char not in _PUNCTUATION
+    ).upper()
 
 
 def read_key_file(path: Path) -> str:
-    """Return the first key or invitation in a file, joined if it is wrapped over several lines.
-
-    Comments and other lines around it are ignored. If no checksum matches, the text from the
-    prefix on, or else the first line, is returned for `decode` to say what is wrong.
+    """Return the text of a key file without its comments.
 
     Raises:
         ConfigError: the file is unreadable or empty, or `path` is itself a key.
     """
-    if kind_of(str(path)) is not None:
+    if kind_of(str(path)) is not None and not path.exists():
         raise ConfigError("a key was given where the path of a key file is expected")
-    return key_in(read_user_text(path, "key file", _FILE_MAX), path)
-
-
-def key_in(text: str, path: Path) -> str:
-    """Do what `read_key_file` does with the text of that file, since a pipe can be read once."""
-    lines = [line for line in map(str.strip, text.splitlines()) if line and line[0] != "#"]
-    if not lines:
+    if not (text := uncommented(read_user_text(path, "key file", PASTED_MAX))):
         raise ConfigError(f"key file {path} holds no key; expected p2pfl-...")
-    return _unwrapped(lines)
+    return text
 
 
-def _unwrapped(lines: list[str]) -> str:
-    text = "\n".join(lines)
-    starts = [0, *(found.start() for found in re.finditer("(?i)p2pfl-", text))]
-    candidates = [text[start:] for start in starts[:8] if kind_of(text[start:])]
-    for candidate in candidates:
-        for joined in accumulate(candidate.split("\n")[:_WRAPPED_LINES_MAX]):
-            with suppress(ConfigError):
-                decode(kind_of(joined) or SWARM, joined)
-                return joined
-    return candidates[0] if candidates else lines[0]
+def uncommented(text: str) -> str:
+    """Return a text without the lines that begin with `#`, which may hold a former key."""
+    return "\n".join(line for line in map(str.strip, text.splitlines()) if line and line[0] != "#")
+
+
+def found_in(text: str, wanted: Kind) -> str:
+    """Return the key or invitation in a text as people paste it, for `decode`.
+
+    It may be wrapped or quoted, and have any words around it, since its checksum shows where it
+    ends. If there is none of the wanted kind, the result is whatever lets `decode` say best what is
+    wrong.
+
+    Raises:
+        ConfigError: the text holds two different ones.
+    """
+    candidates = list(islice(_candidates(visible(text)), _CANDIDATES_MAX))
+    whole = list(dict.fromkeys(one for kind, one, is_whole in candidates if is_whole))
+    fitting = [one for one in whole if kind_of(one) is wanted]
+    if len(fitting) > 1:
+        raise ConfigError(
+            f"{wanted.what}: the text holds {len(fitting)} different ones; keep the current one"
+        )
+    broken = [one for kind, one, is_whole in candidates if kind is wanted and not is_whole]
+    return next(iter((*fitting, *broken, *whole, *(one for _, one, _ in candidates))), text)
+
+
+def _candidates(text: str) -> Iterator[tuple[Kind, str, bool]]:
+    """Yield the kind and the text of all that has a prefix, and whether its checksum matches."""
+    for start in re.finditer("(?i)p2pfl", text):
+        words = re.findall("[0-9A-Z]+", text[start.start() : start.start() + _TEXT_MAX].upper())
+        if (kind := kind_of("".join(words[:3]))) is None:
+            continue
+        found = (_checked(kind, letters) for letters in accumulate(words))
+        if (data := next((one for one in found if one is not None), None)) is not None:
+            yield kind, encode(kind, data), True
+        elif not text[start.end() :].startswith(" "):  # which is a command, as `p2pfl invite`
+            yield kind, "".join(words), False
 
 
 # --- swarms --------------------------------------------------------------------------------------
@@ -208,6 +243,7 @@ class SwarmKey:
         Raises:
             ConfigError: it is of another kind, or has a typo.
         """
+        text = found_in(text, kind)
         if kind is SWARM and kind_of(text) is ADMISSION:
             raise ConfigError(OFFLINE)
         return cls(decode(kind, text), kind)

@@ -196,6 +196,13 @@ class HttpTransport:
                 side.end_connections()
 
     def _is_barred(self, node: str) -> bool:
+        """It is asked after the handshake, which thus still finds the members with a later key.
+
+        Raises:
+            PeerUnreachable: this node sends nothing under its present key.
+        """
+        if self.handover is not None and self.handover.is_withholding():
+            raise PeerUnreachable("this node's key was replaced, so it sends nothing under it")
         return self.is_banned(node) or bool(self.handover and self.handover.is_locked_out(node))
 
     @asynccontextmanager

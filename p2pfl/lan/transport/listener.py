@@ -113,6 +113,9 @@ class Handover(Protocol):
     def credentials_for(self, tag: str) -> Credentials | None:
         """This node's credentials under the key with this tag; None if it has no such key."""
 
+    def is_withholding(self) -> bool:
+        """Return whether the node exchanges no packets under its present key."""
+
     def is_locked_out(self, node: str) -> bool:
         """Whether an id is refused under the current key too."""
 
@@ -445,19 +448,22 @@ class Listener:
         """Like `rate_limit`, for packets; those of banned nodes are refused by the service.
 
         Raises:
-            web.HTTPForbidden: as in `rate_limit`, or the certificate is read-only.
+            web.HTTPForbidden: as in `rate_limit`, or the certificate is read-only, or the key was
+                replaced.
         """
         connection = self._connections.get(request.protocol)
         peer = None if connection is None else connection.peer
         if peer is not None and not peer.takes_part:
             raise web.HTTPForbidden(text=f"{peer.node} {_READ_ONLY}\n")
+        if self._handover is not None and self._handover.is_withholding():
+            raise web.HTTPForbidden(text="this key was replaced\n")
         return await self._wait_for_rate(request)
 
     async def rate_limit_handover(self, request: web.Request) -> tuple[str, SwarmKey]:
         """Like `rate_limit`, for a request for a key; also return the one that was shown.
 
         Raises:
-            web.HTTPForbidden: as in `rate_limit_packet`, or it is banned, or has named no key.
+            web.HTTPForbidden: as in `rate_limit`, or it is read-only, or has named no key.
         """
         connection = self._connections.get(request.protocol)
         if not (connection and connection.handover_key and connection.peer):

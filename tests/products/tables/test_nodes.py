@@ -21,7 +21,7 @@ from p2pfl.support.system import is_open_to_others
 from tests.cli.commands import json_output, output, refusal
 from tests.products.tables.made_up import patients, write
 
-LOCAL = {"bind": "127.0.0.1", "mdns": False, "page": False}
+LOCAL = {"swarm": "wards", "bind": "127.0.0.1", "mdns": False, "page": False}
 STATE = {"label": "state", "ignore": "cost"}
 
 

@@ -18,7 +18,7 @@ from tests.products.tables.made_up import patients, write
 
 pytestmark = pytest.mark.slow
 
-LOCAL = {"bind": "127.0.0.1", "mdns": False, "train": {"steps_max": 10}}
+LOCAL = {"swarm": "wards", "bind": "127.0.0.1", "mdns": False, "train": {"steps_max": 10}}
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +37,7 @@ def start(tmp_path):
     def start(name, state=None, **options):
         table = write(tmp_path / f"{name}.csv", patients(300, ord(name[0])))
         options |= {"name": name, "spec": spec, "state_dir": tmp_path / (state or name)}
-        return p2pfl.start_node(task=str(table), **LOCAL, **options)
+        return p2pfl.start_node(task=str(table), **LOCAL | options)
 
     return start
 
@@ -70,7 +70,12 @@ def test_any_member_shows_all_sites_but_only_what_each_has_published(start, tmp_
     async def run():
         async with AsyncExitStack() as stack:
             hub = p2pfl.start_node(
-                no_data=True, state_dir=tmp_path / "hub", key_file=key, bind="127.0.0.1", mdns=False
+                "wards",
+                no_data=True,
+                state_dir=tmp_path / "hub",
+                key_file=key,
+                bind="127.0.0.1",
+                mdns=False,
             )
             member = await stack.enter_async_context(hub)
             address = member.address
