@@ -18,7 +18,8 @@ _TASK_FILE = Path(__file__).with_name("task.py")
 
 
 def device(track: Track, rank: int) -> None:
-    Device.current = track.device(rank)
+    run, uncounted = track.run, [0] * track.devices  # a node also calls `step` to probe the loss
+    Device.current = Device(track.work, rank, run.seed, run.settings.rate, uncounted)
     os.environ["XDG_STATE_HOME"] = str(track.folder)  # as on one machine, they share the key
     asyncio.run(_train(track, rank))
 
@@ -32,6 +33,7 @@ async def _train(track: Track, rank: int) -> None:
             await asyncio.sleep(mark - track.seconds)
             track.keep(node.weights(), track.seconds, rank)
         await asyncio.sleep(track.run.case.seconds - track.seconds)
+        track.steps[rank] = node.status()["own_steps"]
         if not track.run.case.is_exported:
             track.finished[rank] = True
             await asyncio.Event().wait()  # leaving would change what slower peers serve

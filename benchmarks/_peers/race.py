@@ -147,7 +147,7 @@ def _timed(track: Track, field: Field) -> Figures:
     changes = [(one.killed, field.kill, one.rank) for one in case.outages]
     changes += [(one.started, field.start, one.rank) for one in case.outages]
     field.wait(lambda: track.has_begun)
-    cpu_s, carried, trial_steps = field.cpu_s(), carried_bytes(), sum(track.steps)
+    cpu_s, carried = field.cpu_s(), carried_bytes()
     psutil.cpu_percent()
     for share, change, rank in sorted(changes, key=lambda one: one[0]):
         field.wait(lambda due_s=share * case.seconds: track.seconds >= due_s)
@@ -156,7 +156,7 @@ def _timed(track: Track, field: Field) -> Figures:
     load = {"cores": (field.cpu_s() - cpu_s) / track.seconds, "busy %": psutil.cpu_percent()}
     field.wait(lambda: all(track.finished))
     sent = (carried_bytes() - carried) / 1e6
-    return {"seconds": track.seconds, "MB": sent, "steps": sum(track.steps) - trial_steps, **load}
+    return {"seconds": track.seconds, "MB": sent, "steps": sum(track.steps), **load}
 
 
 def _scored(run: Run, folder: Path, costs: Figures) -> Figures:
