@@ -43,13 +43,12 @@ from p2pfl.node.training.progress import Progress
 from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Examination, Learner, State
 from p2pfl.results.answers import Answers
+from p2pfl.results.rules.silence import SILENCE_S
 from p2pfl.results.run_status import describe_result
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
-_LINGER_S = 60.0
-"""For a member that is there, lacks the seal, and makes no progress."""
 _PARTING_S = 2.0
 """For this member's last note to spread."""
 _UNSCORED = Evaluation(math.nan, None, 0)
@@ -271,7 +270,9 @@ class Member:
             return own.plan is not None and own.offer is None and rounds.leader() is None
         if not own.is_sealed:
             return False
-        if self._awaited() and rounds.waited_s(now) < min(_LINGER_S, rounds.wait_s):
+        lacking = (rounds.holders()[seat] for seat in self._awaited())
+        is_needed = any(note and not self.peers.has_exited(note.node) for note in lacking)
+        if is_needed and rounds.waited_s(now) < min(SILENCE_S, rounds.wait_s):
             return False
         self._parts_at = min(self._parts_at, now + _PARTING_S)
         return self.links.is_delivered() or now >= self._parts_at

@@ -127,6 +127,8 @@ def _holding_up(sealer: Sealer) -> list[str]:
     if not (sealing.situation.can_store and (late := sealing.overdue())):
         return []
     opened = sealing.open_proposal()
+    if stalled := sealing.attendance.stalled:
+        return [f"waiting for {_names(stalled)} to answer again, or the result may be partial"]
     if sealer.averaging.is_busy:
         copies = (_copying(sealer, model) for model in sealer.averaging.sources())
         return ["averaging the sites' models", *islice(filter(None, copies), 1)]

@@ -408,13 +408,13 @@ class PlannedRun(SealedRun):
     async def _follow_last_updates(self) -> None:
         """Give the sealer the common model, once it has the last update of each present member.
 
-        A member that is away is not waited for, and its updates so far stay in the model. The seal
-        then lacks its signature, which makes the end *partial*. So does a member that has trained
-        too little (`rules/plan/shortfall.py`). Starting all members again completes such a run.
+        A member that stays away is not waited for, and its updates so far stay in the model. The
+        seal then lacks its signature, which makes the end *partial*. So does a member that has
+        trained too little (`rules/plan/shortfall.py`). Starting all again completes such a run.
         """
         node, company, work = self._node, self.company, self.progress.work.values()
         training = {one.seat.node for one in work if not one.has_stopped}
-        late = (training & company.present) - self._sealing.attendance.silent
+        late = (training & company.expected) - self._sealing.attendance.silent
         is_complete = not late and lag.is_level(self.member.gossip, node.clock())
         await self._last.follow(is_complete=is_complete)
         self.course.on_last_updates(has_all=is_complete)
@@ -442,7 +442,8 @@ class PlannedRun(SealedRun):
         self.guests.observe(self.company.unplanned() if course.phase in BEFORE_END else set())
         stated = self._sealing.ledger.present()
         paused = {key_of(node) for node, one in stated.items() if one.is_paused}
-        able = self.member.present - self.meetings.board.ahead().keys() - paused
+        self.meetings.expected = expected = frozenset(map(key_of, self.company.expected))
+        able = expected - self.meetings.board.ahead().keys() - paused
         self.stragglers.observe(
             able if course.phase is Phase.TRAINING else set(), self._node.clock()
         )

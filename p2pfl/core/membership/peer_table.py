@@ -87,6 +87,7 @@ class PeerTable:
         self._members = members
         self._limit = limit
         self._heard: dict[str, _Heard] = {}
+        self._refusing: set[str] = set()
         self._first_hand: list[str] = []
         self._first_hand_version = -1
         self._trainers: Mapping[str, Claim] | None = None
@@ -190,6 +191,10 @@ class PeerTable:
         member = self._members.member(peer)
         return member is not None and member.left
 
+    def has_exited(self, peer: str) -> bool:
+        """Whether a peer's process is known to have ended, which mere silence does not show."""
+        return peer in self._refusing or self.has_left(peer)
+
     def claim_of(self, peer: str) -> Claim:
         """What a peer says of its data; by its voucher if it cannot be heard at present."""
         if (indirect := self.reachability.indirect.get(peer)) is not None:
@@ -248,6 +253,7 @@ class PeerTable:
             WireError: its vouches are malformed; all else has been noted.
         """
         peer, capabilities = packet.sender, packet.capabilities
+        self._refusing.discard(peer)
         heard = self._heard.get(peer)
         # a first contact and a refusal are addressed to nobody, and have no count
         samples = packet.samples if packet.recipient or heard is None else heard.claim.samples
@@ -262,6 +268,11 @@ class PeerTable:
         else:
             self.metered.pop(peer, None)
         self.reachability.on_packet(packet)
+
+    def on_closed_port(self, address: str) -> None:
+        """A device has refused a connection, so no process listens at this address."""
+        self._refusing.intersection_update(self.last_addresses)
+        self._refusing.update(peer for peer, last in self.last_addresses.items() if last == address)
 
     def on_reply(self, reply: Packet) -> None:
         """A member has replied from its own address."""

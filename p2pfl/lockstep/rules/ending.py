@@ -93,7 +93,7 @@ class Ending:
     def _lacks_seal(self, note: Note) -> bool:
         plan = self.rounds.own.plan
         is_of_run = plan is not None and note.plan in (None, plan) and note.run <= plan.run
-        return is_of_run and self.rounds.is_here(note) and not note.is_sealed
+        return is_of_run and not note.is_sealed
 
     def _level(self) -> list[Note]:
         rounds = self.rounds

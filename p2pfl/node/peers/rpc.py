@@ -477,7 +477,8 @@ class Rpc:
                 reply = await self.transport.request(address, packet, allocate, begin_if_valid)
         except PeerUnreachable as error:
             outcome, detail = Outcome.UNREACHABLE, str(error)
-            is_gone = isinstance(error, PeerGone)
+            if is_gone := isinstance(error, PeerGone):
+                self.peers.on_closed_port(address)
             reason = _REASON_OF_ERROR.get(type(error), reason)
         except TimeoutError:
             outcome, detail = Outcome.TIMEOUT, f"no answer within {timeout:.1f} s"

@@ -20,6 +20,7 @@ from p2pfl.core.results.seal import SITES_MAX, Seal
 from p2pfl.node.members.namesakes import replaced_members
 from p2pfl.results.rules.ledger import Ledger
 from p2pfl.results.rules.roster import Roster, roll_call
+from p2pfl.results.rules.silence import Silence
 from p2pfl.support.wall_clock import elapsed_s
 
 
@@ -39,6 +40,7 @@ class RunAttendance:
         roster: sorts them, and whoever else is here.
         silent: members that count as away, since they never answer.
         apart: further such members; see `Planned`.
+        stalled: names by id of the missing sites that an end still waits for; see `Silence`.
     """
 
     def __init__(
@@ -59,6 +61,8 @@ class RunAttendance:
         self.roster = Roster((), {}, {}, {})
         self.silent: set[str] = set()
         self.apart: frozenset[str] = frozenset()
+        self.stalled: dict[str, str] = {}
+        self._silence = Silence(peers, wait_s)
         self._ledger = ledger
         self._peers = peers
         self._is_excluded = is_excluded
@@ -94,6 +98,11 @@ class RunAttendance:
         self.roster = roll_call(
             ledger.me, ledger.statements, self._peers, self.sites, excluded, self._levels_of
         )
+        self.stalled = {
+            node: self.roster.missing[node]
+            for node in sorted(self._silence.awaited(self.roster.missing, now) - excluded)
+            if not (self._is_excluded(node) or ledger.is_of_other_run(node))
+        }
         if not self.roster.missing:
             self._all_here_at = now
         if not self.roster.awaited and best is not None:

@@ -45,7 +45,7 @@ class Planned:
 
     Attributes:
         sites: names by id of all that have a plan.
-        unfinished: those of them that are here, and whose last updates this node lacks.
+        unfinished: those of them that are here or stalled, and whose last updates this node lacks.
         restarted: those whose statements are from an earlier start, and so ask for nothing.
         apart: those that end without this node, or it without them; they count as away.
         trainers: names by id of those whose steps are in the common model.
@@ -357,8 +357,9 @@ class Sealing:
         return self._unanswered() if is_late else {}
 
     def unfinished(self) -> dict[str, str]:
-        """See `Planned`."""
-        return dict(planned.unfinished) if (planned := self.situation.planned) else {}
+        """Names by id, of those for whom the last seal waits; see `Planned` and `RunAttendance`."""
+        planned = self.situation.planned
+        return {**(planned.unfinished if planned else {}), **self.attendance.stalled}
 
     def _unanswered(self) -> dict[str, str]:
         """Names by id, of those on whom the next seal waits."""

@@ -18,6 +18,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.models.trainers import key_of
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
+from p2pfl.results.rules.silence import Silence
 from p2pfl.results.rules.statement import STATEMENT
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
@@ -77,13 +78,14 @@ class Company:
     Attributes:
         members: names by id of all that have a plan in this run, this node included.
         present: the ids of those that are here.
+        expected: those, and the absent that may only stand still; see `Silence`.
     """
 
     def __init__(
         self, node: Components, member: Member, sealing: Sealing, course: Course, *, completes: bool
     ) -> None:
         self.members = {node.id: member.seat.name}
-        self.present = frozenset(self.members)
+        self.present = self.expected = frozenset(self.members)
         self.course = course
         self.apart = Apart(node, member.gossip, sealing, course)
         self.missed_end = MissedEnd(node, member, sealing, completes=completes)
@@ -95,6 +97,7 @@ class Company:
         self._has_heard_nobody = self._is_resumed and bool(member.progress.others)
         self._began_at = self._incomplete_at = self._cut_off_at = node.clock()
         self._waits = Waits(node.clock())
+        self._silence = Silence(node.peers, sealing.terms.wait_s)
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
         self._known_since: dict[str, int] = {}
         self._told: set[str] = set()
@@ -111,6 +114,8 @@ class Company:
         # A newcomer's seat always arrives, while a host may spend the rumour of it on others.
         self._node.peers.reachability.misses_members = len(here) < len(seats)
         now = self._node.clock()
+        silent = self._silence.awaited(self.members.keys() - self.present, now)
+        self.expected = self.present.union(filter(self._may_return, silent))
         is_heard = any(link.said.run for link in member.gossip.links.values())
         self._has_heard_nobody &= not is_heard
         if self._has_heard_nobody and not progress.has_half(member.present):
@@ -178,14 +183,23 @@ class Company:
         )
 
     def _is_present(self, seat: Seat) -> bool:
-        node, ledger, gossip = self._node, self._sealing.ledger, self._member.gossip
+        node = self._node
         if seat.node == node.id:
             return True
-        link = gossip.links.get(seat.node)
-        if seat.node in self.apart.ids or (link and link.said.run not in (0, gossip.run)):
-            return False
         is_current = node.peers.incarnation_of(seat.node) <= seat.incarnation
-        return is_current and ledger.is_member(seat.node) and not ledger.is_of_other_run(seat.node)
+        is_member = self._sealing.ledger.is_member(seat.node)
+        return is_current and is_member and not self._is_elsewhere(seat.node)
+
+    def _is_elsewhere(self, peer: str) -> bool:
+        """Whether a member is known to go on without this node, or this node without it."""
+        gossip = self._member.gossip
+        link = gossip.links.get(peer)
+        if peer in self.apart.ids or (link and link.said.run not in (0, gossip.run)):
+            return True
+        return self._sealing.ledger.is_of_other_run(peer)
+
+    def _may_return(self, peer: str) -> bool:
+        return not (self._is_elsewhere(peer) or self._sealing.terms.is_excluded(peer))
 
     def _is_here(self, work: Work) -> bool:
         """Whether a member is heard or vouched for; one that is only rumoured may drop out."""

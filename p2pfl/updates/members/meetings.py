@@ -33,12 +33,16 @@ class Meetings:
 
     Args:
         wait_s: how long a call waits for a member that is present.
+
+    Attributes:
+        expected: the keys of `Company.expected`.
     """
 
     def __init__(self, node: Components, member: Member, course: Course, wait_s: float) -> None:
         self.board = Board(member.seat.key)
         if not node.learner.is_loop:
             self.board.place = NEVER
+        self.expected: frozenset[str] = frozenset()
         self._node = node
         self._member = member
         self._course = course
@@ -104,7 +108,8 @@ class Meetings:
         """Those who are still waited for."""
         member, now = self._member, self._node.clock()
         self._unfound -= member.present
-        present = member.present | (self._unfound if now < self._started_at + VOUCHING_S else set())
+        unfound = self._unfound if now < self._started_at + VOUCHING_S else set()
+        present = member.present | self.expected | unfound
         waited_s = now - self._called_at
         if not self._course.shares_updates or waited_s >= 2 * self._wait_s:
             return ()

@@ -1,4 +1,4 @@
-"""Has a member pause for another that is alive, before the run ends partial for lack of it.
+"""Has a member pause for another that may be alive, before the run ends partial for lack of it.
 
 The pause comes as late as it can (`shortfall.safe_until`), so most runs have none. Training on at a
 halted schedule would be no cure: the model would forget the straggler's data all the same.
@@ -41,7 +41,7 @@ class Stragglers:
         self._told: set[str] = set()
 
     def observe(self, able: Set[str], now: float) -> None:
-        """Take the keys of the members that are present, and neither paused nor in a meeting."""
+        """Take the keys of the members that are expected, and neither paused nor in a meeting."""
         # by name, since a member may lose its state at every start
         self.protected = {
             key
