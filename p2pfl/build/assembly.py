@@ -24,6 +24,7 @@ from p2pfl.build.role import Job, Role
 from p2pfl.build.saving import save_for_export
 from p2pfl.config import DeviceConfig
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
+from p2pfl.core.limits import USUAL_BYTES_PER_DAY, wear_bytes_per_day
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState, DataReport
@@ -174,7 +175,7 @@ async def assemble(
         node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
-            config=role.node_config(config),
+            config=_sparing_sd_card(role.node_config(config), path),
             learner=ready.learner,
             transport=transport if wrap_transport is None else wrap_transport(transport),
             discovery=StaticPeers(config.peers, mdns),
@@ -231,7 +232,15 @@ def _scratch(ready: Prepared, path: Path) -> Scratch:
         return in_memory
     from p2pfl.storage.scratch import ScratchFiles
 
-    return ScratchFiles(path, ready.config.checkpoint_bytes_per_day)
+    config = _sparing_sd_card(ready.config, path)
+    return ScratchFiles(path, wear_bytes_per_day(config, 4 * ready.learner.layout.size))
+
+
+def _sparing_sd_card(config: DeviceConfig, path: Path) -> DeviceConfig:
+    """A large model's checkpoints would wear a card out, so there the usual limit is firm."""
+    if config.checkpoint_bytes_per_day or not device.is_on_sd_card(path):
+        return config
+    return config.model_copy(update={"checkpoint_bytes_per_day": USUAL_BYTES_PER_DAY})
 
 
 def _report_page(path: Path, model_id: str) -> str | None:

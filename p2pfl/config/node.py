@@ -77,17 +77,18 @@ class NodeConfig(Frozen):
         10.0,
         description="shortest interval between checkpoints; the two budgets below can lengthen it",
     )
-    checkpoint_bytes_per_day: Positive = Field(
-        3e9,
+    checkpoint_bytes_per_day: Positive | None = Field(
+        None,
         description="bytes that checkpoints write a day, to limit disk wear; the journal adds up "
-        "to 2 GB. With up to 5 million weights a crash loses at most ten minutes of "
-        "training; above that, the node says at startup how much",
+        "to 2 GB. By default 3 GB, and more if a crash would cost over ten minutes of training, "
+        "except on an SD card",
     )
-    checkpoint_share: float = Field(
-        0.05,
+    checkpoint_share: float | None = Field(
+        None,
         gt=0,
         le=1,
-        description="share of the time for checkpoints; it spaces them by an hour at most",
+        description="share of the time for checkpoints, which spaces them by an hour at most. By "
+        "default 0.05, and more if a crash would cost over ten minutes of training",
     )
     fault_model: Literal["crash", "byzantine"] = Field(
         "crash",

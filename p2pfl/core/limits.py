@@ -201,9 +201,40 @@ CHECKPOINT_BURST_S = 864.0
 """Burst allowance for checkpoint writes, in seconds of the rate: 1 % of a day."""
 
 LOSS_S = 600.0
-"""Seconds of training that a crash may lose without the user being warned."""
+"""Seconds of training that a crash may lose, unless a limit is set that makes it more."""
 
+USUAL_BYTES_PER_DAY = 3e9
+"""What checkpoints write at most on an SD card, and elsewhere as far as `LOSS_S` allows."""
+
+_USUAL_SHARE = 0.05
+_MARGIN_S = 30.0
+"""For a checkpoint to begin late."""
 _DAY_S = 86_400.0
+
+
+def wear_bytes_per_day(config: NodeConfig, model_bytes: int) -> float:
+    """Return the limit that is set, or else enough to write the model every `LOSS_S`."""
+    enough = max(USUAL_BYTES_PER_DAY, model_bytes * _DAY_S / LOSS_S)
+    return config.checkpoint_bytes_per_day or enough
+
+
+class _Allowance:
+    """A token bucket in seconds; one that is not firm gives way to a deadline."""
+
+    def __init__(self, cost_s: float, now: float, *, is_firm: bool) -> None:
+        self.is_firm = is_firm
+        self._cost_s = cost_s
+        self._paid = now - CHECKPOINT_BURST_S
+
+    def due(self, deadline: float) -> float:
+        due = self._paid + self._cost_s
+        return due if self.is_firm else min(due, deadline)
+
+    def pay(self, cost_s: float, now: float) -> None:
+        self._cost_s = cost_s
+        self._paid = max(self._paid + cost_s, now - CHECKPOINT_BURST_S)
+        if not self.is_firm:  # what the deadline has forced is no debt
+            self._paid = min(self._paid, now)
 
 
 class CheckpointPace:
@@ -211,35 +242,40 @@ class CheckpointPace:
 
     In any T seconds at most rate x (T + `CHECKPOINT_BURST_S`) bytes are written, and writing takes
     at most `checkpoint_share` of the time, as far as `CostPause` allows. The checkpoint at shutdown
-    is exempt.
+    is exempt. A limit that is not set gives way where a crash would cost more than `LOSS_S`.
 
     Args:
         config: of the node.
         size: d, values of the model.
         now: seconds.
+
+    Attributes:
+        deadline: when the next must begin, so that it is written before the last is `LOSS_S` old.
     """
 
     def __init__(self, config: NodeConfig, size: int, now: float) -> None:
         self._least_s = config.checkpoint_every_s
-        self._pause = CostPause(1 / config.checkpoint_share)
-        per_byte_s = _DAY_S / config.checkpoint_bytes_per_day
+        self._pause = CostPause(1 / (config.checkpoint_share or _USUAL_SHARE))
+        per_byte_s = _DAY_S / (config.checkpoint_bytes_per_day or USUAL_BYTES_PER_DAY)
         self._per_byte_s = per_byte_s
         weights_s = 4 * size * per_byte_s
         # with momentum, drift correction, and the previous weights that they learn from
         terms = sum(map(bool, (config.momentum, config.corrects_drift)))
         whole_s = (2 + terms) * weights_s if terms else weights_s
         self.is_whole = whole_s <= LOSS_S
-        self._size_s = self._cost_s = whole_s if self.is_whole else weights_s
-        self._paid = now - CHECKPOINT_BURST_S
+        self._size_s = whole_s if self.is_whole else weights_s
+        self._wear = _Allowance(self._size_s, now, is_firm=bool(config.checkpoint_bytes_per_day))
+        self._time = _Allowance(0.0, now, is_firm=bool(config.checkpoint_share))
         self._earliest = now + self._least_s
+        self.deadline = now + LOSS_S / 2  # nobody knows yet how long a write takes
 
     def due(self) -> float:
         """Return the earliest time of the next checkpoint."""
-        return max(self._earliest, self._paid + self._cost_s)
+        return max(self._earliest, self._wear.due(self.deadline), self._time.due(self.deadline))
 
     def loss_s(self) -> float:
         """Return the seconds of training that a crash may lose, ignoring disk speed."""
-        return max(self._least_s, self._size_s)
+        return max(self._least_s, self._size_s if self._wear.is_firm else min(self._size_s, LOSS_S))
 
     def has_room(self, state_bytes: int) -> bool:
         """Whether checkpoints with so much more can still be written every `LOSS_S`."""
@@ -247,7 +283,7 @@ class CheckpointPace:
 
     def record_write(self, began: float, now: float, state_bytes: int = 0) -> None:
         """Record a checkpoint attempt, successful or not, with the size of the learner's state."""
-        size_s = self._size_s + state_bytes * self._per_byte_s
-        self._cost_s = max(size_s, self._pause.record(now - began))
-        self._paid = max(self._paid + self._cost_s, now - CHECKPOINT_BURST_S)
+        self._wear.pay(self._size_s + state_bytes * self._per_byte_s, now)
+        self._time.pay(self._pause.record(now - began), now)
         self._earliest = now + self._least_s
+        self.deadline = began + LOSS_S - _MARGIN_S - 2 * (now - began)  # the next may be slower

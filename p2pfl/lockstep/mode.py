@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 class LockstepMode:
     """Takes part in rounds.
 
-    It writes no periodic checkpoints, since after a crash it gets the model from the other members.
+    After a crash it gets the model from the other members. Its checkpoints serve if all crash.
 
     Args:
         node: all its components exist already, but for `mode`, `peering` and `responder`.
@@ -56,7 +56,10 @@ class LockstepMode:
         )
         self.capabilities = relay.capabilities
         self.handlers = relay.handlers
-        self.loops: Mapping[str, Routine] = {"rounds": relay.run}
+        self.loops: Mapping[str, Routine] = {
+            "rounds": relay.run,
+            "checkpoints": node.checkpointer.run,
+        }
         self.update_rule = ["lockstep"]
 
     async def train(self) -> None:

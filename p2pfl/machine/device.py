@@ -171,6 +171,16 @@ def is_in_memory(folder: Path) -> bool:
     return found is not None
 
 
+def is_on_sd_card(folder: Path, root: Path = Path("/")) -> bool:
+    """Whether Linux says that this folder, which need not exist yet, is on an SD card."""
+    disks: tuple[Path, ...] = ()
+    if sys.platform == "linux":
+        number = next(filter(Path.exists, (folder, *folder.absolute().parents))).stat().st_dev
+        block = root / f"sys/dev/block/{os.major(number)}:{os.minor(number)}"
+        disks = block, block / ".."  # a partition's folder lies in that of its disk
+    return any(_text(disk / "device/type").strip() == "SD" for disk in disks)
+
+
 def unwritten_bytes() -> int:
     """How much this process has deleted of files before Linux wrote them; 0 if it is not known."""
     return _sizes(Path("/proc/self/io")).get("cancelled_write_bytes", 0)

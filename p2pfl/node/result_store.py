@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pfl.core.durations import CostPause
+from p2pfl.core.limits import wear_bytes_per_day
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import HISTORY, SEALED, SHARED, Provenance, Sealed
 from p2pfl.core.results.score import Score
@@ -50,7 +51,8 @@ class ModelWriter:
         self._recorder = node.recorder
         self._clock = node.clock
         self._executor = executor
-        self._tokens_per_s = _WEAR_SHARE * config.checkpoint_bytes_per_day / _DAY_S / model_bytes
+        bytes_per_day = _WEAR_SHARE * wear_bytes_per_day(config, model_bytes)
+        self._tokens_per_s = bytes_per_day / _DAY_S / model_bytes
         self._tokens = _BURST_MODELS
         self._refilled_at = node.clock()
         self._history_pause = CostPause(1 / _HISTORY_TIME_SHARE)

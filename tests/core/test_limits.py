@@ -264,13 +264,35 @@ def a_day(size: int, takes_s: float = 0.01, **config: float) -> tuple[list[float
 
 
 @pytest.mark.parametrize("size", [1_000, 1_700_000, 5_000_000, 10_000_000, 100_000_000])
-def test_checkpoints_write_no_more_than_three_gigabytes_a_day(size):
-    begun, pace = a_day(size)
+def test_checkpoints_write_no_more_than_a_limit_that_is_set(size):
+    begun, pace = a_day(size, checkpoint_bytes_per_day=3e9)
     values = 3 * size if pace.is_whole else size
     assert 4 * values * len(begun) <= 1.01 * 3e9
     pauses = [b - a for a, b in pairwise(begun)]
     assert max([begun[0], *pauses]) <= pace.loss_s() + 0.1
     assert (pace.loss_s() <= 600) == (size <= 5_200_000)
+
+
+@pytest.mark.parametrize(
+    ("size", "takes_s"), [(5_000_000, 0.1), (124_000_000, 5.0), (7_000_000_000, 150.0)]
+)
+def test_by_default_a_crash_costs_ten_minutes_at_most_whatever_the_model(size, takes_s):
+    begun, pace = a_day(size, takes_s)
+    assert max(b + takes_s - a for a, b in pairwise([0, *begun])) <= 600
+    assert pace.loss_s() <= 600
+    assert len(begun) < DAY_S / 250
+
+
+def test_checkpoints_out_of_turn_put_off_the_next_by_ten_minutes_at_most():
+    pace = CheckpointPace(NodeConfig(), 124_000_000, 0.0)
+    for now in range(20):
+        pace.record_write(now, now + 1)
+    assert pace.due() < 600
+
+
+def test_a_share_of_the_time_that_is_set_holds_beyond_ten_minutes():
+    begun, _ = a_day(124_000_000, takes_s=100.0, checkpoint_share=0.05)
+    assert begun[-1] - begun[-2] == pytest.approx(2000)
 
 
 def test_checkpoints_take_a_twentieth_of_a_slow_disk_and_follow_a_short_interval():

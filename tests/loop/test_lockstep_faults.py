@@ -298,3 +298,20 @@ def test_each_member_sends_its_update_once_and_no_model(loops):
 @pytest.mark.parametrize("seed", [0, extended_case(1), 2])
 def test_loss_kills_and_returns_end_in_one_model(seed):
     lockstep_fuzz.play(seed)
+
+
+def test_after_a_power_cut_at_all_members_they_can_go_on_from_a_checkpoint(loops, caplog):
+    async def story():
+        runs = [run(loops, *one, checkpoint_every_s=0.1) for one in (("a", EAST), ("b", NORTH))]
+        await kill_after_round(loops, "a", 4)
+        loops.world.kill(loops.host("b"))
+        await asyncio.gather(*runs)
+        saved = loops.host("a").disk.newest.weights[:2].copy()
+        resumed = run(loops, "a", EAST, 10, resume=True), run(loops, "b", NORTH, 10)
+        return saved, await asyncio.gather(*resumed)
+
+    saved, outcomes = loops.play(story)
+    assert_one_model(outcomes)
+    assert min(saved) >= 10 * RATE
+    assert min(outcomes[0].weights[:2] - saved) >= 9 * RATE
+    assert caplog.text.count("to go on from it, give all resume=True") == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 
 from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
-from p2pfl.machine.device import Device, Energy, psutil_for
+from p2pfl.machine.device import Device, Energy, is_on_sd_card, psutil_for
 from tests.platforms import needs_posix
 
 RANGE_UJ = 262_143_328_850
@@ -115,3 +116,16 @@ def test_psutil_is_named_where_it_is_missing_and_needed(
     assert Device(ThrottleConfig(quiet_hours=("22:00-07:00",))).sample().minute >= 0
     with pytest.raises(ConfigError, match=f"{next(iter(asked))} needs .* pip install psutil"):
         psutil_for(ThrottleConfig.model_validate(asked))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the kind of a disk")
+@pytest.mark.parametrize(("kind", "is_card"), [("SD", True), ("MMC", False), (None, False)])
+def test_a_folder_is_on_an_sd_card_only_if_linux_says_so(tmp_path, kind, is_card):
+    number, disk = tmp_path.stat().st_dev, tmp_path / "sys/block/mmcblk0"
+    for folder in disk / "mmcblk0p2", disk / "device", tmp_path / "sys/dev/block":
+        folder.mkdir(parents=True)
+    link = tmp_path / f"sys/dev/block/{os.major(number)}:{os.minor(number)}"
+    link.symlink_to(disk / "mmcblk0p2")
+    if kind:
+        (disk / "device/type").write_text(f"{kind}\n")
+    assert is_on_sd_card(tmp_path / "not/made/yet", root=tmp_path) is is_card

@@ -323,7 +323,14 @@ class LoopStart:
         if saved is None:
             return start
         if saved.age and not is_kept:
-            _keep(models, saved, is_only_copy=True)
+            kept = _keep(models, saved, is_only_copy=True)
+            if kept and not (saved.is_last or self._age) and self._resume is None:
+                log.warning(
+                    "this node has crashed, and its checkpoint of age %d is %s. If all members "
+                    "have, they begin anew now; to go on from it, give all resume=True",
+                    steps_of(saved.age),
+                    kept,
+                )
         return in_place_of(saved, start)
 
     def on_run(self, number: int, *, is_resumed: bool) -> None:

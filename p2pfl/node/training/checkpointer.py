@@ -56,14 +56,15 @@ class Checkpointer:
         """Write checkpoints at their pace, until cancelled."""
         if self.store is not None and self.pace.loss_s() > LOSS_S:
             log.warning(
-                "a crash may cost %.0f minutes of training: checkpoints of this model are spaced "
-                "out to limit disk wear; raise checkpoint_bytes_per_day to save more often",
+                "a crash may cost %.0f minutes of training; to save more often, %s",
                 self.pace.loss_s() / 60,
+                "lower checkpoint_every_s"
+                if self.pace.loss_s() == self.config.checkpoint_every_s
+                else "raise checkpoint_bytes_per_day, which is 3e9 on an SD card unless you set it",
             )
         while self.store is not None:
             await asyncio.sleep(max(self.pace.due() - self.clock(), 0.0))
-            since = self.clock()
-            while self.rest.pause_s(self.clock()) and self.clock() - since < LOSS_S:  # noqa: ASYNC110
+            while self.rest.pause_s(self.clock()) and self.clock() < self.pace.deadline:  # noqa: ASYNC110
                 await asyncio.sleep(self.config.checkpoint_every_s)
             await self.save_if_due()
 

@@ -15,6 +15,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Encoded, Snapshot, codec_of
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import generation_of
+from p2pfl.core.limits import wear_bytes_per_day
 from p2pfl.core.parameters import Vector, chunks, is_finite
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import DAY_S
@@ -64,7 +65,7 @@ class Rollback:
         """Whether to renew a large target; it may wear the disk, so at a checkpoint's pace."""
         if self._is_from_before_restore(good) or self.state.age >= 2 * good.age + _LARGE_GOOD_EVERY:
             return True
-        pause_s = DAY_S * self.state.x.nbytes / self.config.checkpoint_bytes_per_day
+        pause_s = DAY_S * self.state.x.nbytes / wear_bytes_per_day(self.config, self.state.x.nbytes)
         return self.progress.cycles % _LARGE_GOOD_EVERY == 0 and self.clock() > good.taken + pause_s
 
     def _is_from_before_restore(self, good: Snapshot) -> bool:
