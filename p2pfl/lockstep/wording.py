@@ -72,15 +72,16 @@ def fallen_back(note: Note, later_id: str) -> str:
         f"the result is the model of round {note.fallback_round} of {note.position.round}, the "
         "last that all members trained, since later ones may have lost what a missing member knew"
     )
-    return f"{text}; `p2pfl export --model {later_id}` gives the last one" if later_id else text
+    later = f"; `p2pfl export NODE FILE --model {later_id}` gives the last one"
+    return text + later if later_id else text
 
 
 def not_fallen_back(rounds: Rounds) -> str:
     """The warning that the sealed model may be spoilt."""
     return (
         "the last model is sealed. It may have lost what "
-        f"{_names(rounds, rounds.absences.owing)} knew; `p2pfl export --model shared` gives the "
-        "last one that all members trained"
+        f"{_names(rounds, rounds.absences.owing)} knew; `p2pfl export NODE FILE --model shared` "
+        "gives the last one that all members trained"
     )
 
 

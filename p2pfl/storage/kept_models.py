@@ -122,7 +122,7 @@ def _choose(state_dir: Path, choice: str | None) -> CheckpointFile:
         if found is None and has_roster(state_dir):
             raise ConfigError(
                 f"{state_dir} has a roster, and keeps no checkpoints; `p2pfl questions` lists its "
-                "trainings, and `p2pfl train --question N --out FILE` writes the model of one"
+                "trainings, and `p2pfl train NODE --question N --out FILE` writes the model of one"
             )
         if found is None:
             raise ConfigError(

@@ -66,7 +66,7 @@ async def test_sites_get_tables_and_a_model_and_keep_them_when_their_nodes_stop(
         assert json.loads(printed("report", source, "--json"))["model_id"] == trained["model_id"]
     predicted = [printed("predict", source, "east.csv") for source in ("model.safetensors", "east")]
     assert predicted[0] == predicted[1]
-    assert "`p2pfl train --question N --out FILE`" in refusal("export", "north", "x.safetensors")
+    assert "train NODE --question N --out FILE`" in refusal("export", "north", "x.safetensors")
     assert "is a `regress`, not a `train`" in refusal("train", "north", "--question", 1)
     assert "that question is no regression" in refusal("regress", "north", "age", "--rows-of", 3)
     assert "does not run; start it with `p2pfl node" in refusal("regress", "north", "age")

@@ -36,7 +36,7 @@ def test_after_an_absence_the_last_model_of_all_is_sealed_and_the_later_kept(loo
     assert (seal.candidate.age, seal.is_complete) == (2 * steps, True)
     assert f"this is the model of round {steps // 5}, the last that all" in seal.candidate.ending
     assert ("later steps do not enter it" in caplog.text) == (steps < 45)
-    named = re.findall(r"`p2pfl export --model (\w+)` gives the last one", caplog.text)
+    named = re.findall(r"`p2pfl export NODE FILE --model (\w+)` gives the last one", caplog.text)
     for name in "ab":
         listing = loops.host(name).disk.listing()
         assert listing.default == "sealed"

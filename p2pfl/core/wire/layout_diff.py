@@ -62,7 +62,7 @@ def fix(layout: Layout, description: bytes) -> str:
     if _HIDDEN in ours and _HIDDEN in theirs and ours[_HIDDEN] != theirs[_HIDDEN]:
         return (
             "--epsilon trains a table's model without layers, so give --epsilon at both sites or "
-            "at neither, or give both a --spec from `p2pfl spec --private`"
+            "at neither, or give both a --spec from `p2pfl spec TABLE --private`"
         )
     if _has_other_frozen_values(ours, theirs):
         return (

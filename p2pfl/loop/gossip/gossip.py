@@ -163,7 +163,7 @@ class GossipLoop(Loop):
         """See `Loop`."""
         if model is not None and not self._thread.is_running:
             raise ConfigError(
-                f"the node has stopped; `p2pfl export --model {model}` gives that one"
+                f"the node has stopped; `p2pfl export NODE FILE --model {model}` gives that one"
             )
         latest = self._load_latest()
         kept = None
@@ -297,7 +297,8 @@ class GossipLoop(Loop):
             self._told_of_age = given_up.age
             log.warning(
                 "%s last trained together over a day ago, so the result is now what this program "
-                "has learnt since; `p2pfl export --model shared` gives their model, age %d",
+                "has learnt since; `p2pfl export NODE FILE --model shared` gives their model, "
+                "age %d",
                 one_line(contributors_text(given_up)),
                 steps_of(given_up.age),
             )

@@ -267,8 +267,8 @@ def newest_model(state_dir: Path, choice: str | None) -> SavedModel:
     """As `read_model`, for the state directory of a roster's site."""
     if choice is not None:
         raise ConfigError(
-            f"{state_dir} has a roster, and offers its newest model; `p2pfl train --question N "
-            "--out FILE` writes an earlier one"
+            f"{state_dir} has a roster, and offers its newest model; `p2pfl train NODE "
+            "--question N --out FILE` writes an earlier one"
         )
     result = QuestionsFolder(state_dir).newest_result("train")
     if result is None:

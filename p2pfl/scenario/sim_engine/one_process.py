@@ -19,7 +19,7 @@ _WORDS = re.compile(
 )
 _ADVICE = (
     "Simulated programs are threads of one process. If this call works only once in a process, or "
-    "only in its main thread, skip it in a rehearsal, or use p2pfl run --engine processes."
+    "only in its main thread, skip it in a rehearsal, or use --engine processes."
 )
 
 

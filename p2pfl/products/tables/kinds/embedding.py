@@ -301,7 +301,7 @@ class EmbeddingSpec(_Pinned, ColumnSpec):
         if found is None:
             raise ValueError(
                 f"the model '{str(model)[:100]}' needs its digest; write the spec with "
-                f"`p2pfl spec --{medium}-model`"
+                f"`p2pfl spec DATA --{medium}-model MODEL`"
             )
         return _pin(found) | dict(values)
 

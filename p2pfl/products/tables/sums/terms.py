@@ -119,7 +119,7 @@ def check_terms(spec: Spec, columns: Sequence[ColumnSpec]) -> None:
     if len(spec.classes) not in (0, 2):
         raise SumError(
             f"odds ratios need a label with two classes, and '{spec.label.name}' has "
-            f"{len(spec.classes)}; write the spec with `p2pfl spec --negative CLASS`"
+            f"{len(spec.classes)}; write the spec with `p2pfl spec TABLE --negative CLASS`"
         )
     for column in columns:
         if not isinstance(column, NumberSpec | CategorySpec):

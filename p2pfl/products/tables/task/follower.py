@@ -257,7 +257,8 @@ class SpecFollower:
         for node in offers.keys() - kept.keys():
             self._warn(
                 f"node {node[:8]} trains apart: its model has other layers, as with --epsilon, so "
-                "this one would start anew; to join it, give --spec from `p2pfl spec --private`"
+                "this one would start anew; to join it, give --spec from "
+                "`p2pfl spec TABLE --private`"
             )
         return kept
 
