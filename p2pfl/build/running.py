@@ -19,7 +19,7 @@ from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import config_from_options, state_path
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.build.saving import check_saved
-from p2pfl.errors import ConfigError, SaveError, lack_of_memory, memory_errors
+from p2pfl.errors import ConfigError, PartialResultError, SaveError, lack_of_memory, memory_errors
 from p2pfl.learning.task.task_loader import name_in_memory
 from p2pfl.machine.worker import StartGate, background
 from p2pfl.node import Node
@@ -288,11 +288,14 @@ async def start_node(
         StateError: the state directory cannot be used, or another node runs in it.
         NetworkError: the port is taken.
         SaveError: at the end, if the disk refuses the last checkpoint.
+        PartialResultError: at the end, if the node's run has ended with a partial result.
     """
     given = {"swarm": swarm, "task": task, "key": key, "join": join, **options}
     given["discovery"] = discovery
     async with node_from_options(given) as node:
         yield node
+    if (progress := node.status()["progress"]) and progress.get("is_partial"):
+        raise PartialResultError(progress["text"])
 
 
 @asynccontextmanager

@@ -303,7 +303,7 @@ async def _run(
     task = asyncio.current_task()
     assert task is not None
     signals = system.stop_signals()
-    code = 0
+    code, started = 0, None
 
     def shut_down(first: signal.Signals) -> None:
         """Shut down gracefully on the first signal, and exit at once on a second."""
@@ -332,6 +332,8 @@ async def _run(
             async with background(**jobs):
                 reason = await started.stopped()
                 return _with_next_step(reason, started.status(), ready.config)
+    if started is not None and (started.status()["progress"] or {}).get("is_partial"):
+        code = code or PARTIAL  # as while it stays for the others after such an end
     return "by a signal", code
 
 

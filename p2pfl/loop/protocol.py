@@ -22,6 +22,9 @@ type CloseCause = Literal["call", "exception", "exit", "replaced", "error"]
     error      it has failed, or is interrupted
 """
 
+type End = Literal["none", "unfinished", "partial", "complete"]
+"""How a closed loop has left its run; it has none if it gossips, or has never met its members."""
+
 type Checked = Callable[..., AbstractContextManager[object]]
 """Gives a block in which a loop may write the program's model; see `Session.checked`."""
 
@@ -45,6 +48,11 @@ class Loop(Protocol):
     @property
     def is_over(self) -> bool:
         """Whether the swarm takes no further steps of this loop."""
+
+    @property
+    def end(self) -> End:
+        """How it has left its run, once it is closed."""
+        return "none"
 
     @property
     def provenance(self) -> Provenance:

@@ -2,6 +2,7 @@
 
 That is a `GossipLoop` until `begin_run` replaces it with an `EpochsLoop`, or a `LockstepLoop` if
 `join` was given `members`. A program has one session for each identity, and closes all at its exit.
+No error can reach the program then, so what would have been one gives it an exit status.
 """
 
 from __future__ import annotations
@@ -45,6 +46,9 @@ if TYPE_CHECKING:
     from p2pfl.loop.run.together import Together
 
 log = logging.getLogger(__name__)
+
+_FAILED, _PARTIAL = 1, 3
+"""Exit statuses: that of an uncaught error, and that of `p2pfl node` after a partial end."""
 
 
 class Session:
@@ -233,6 +237,10 @@ class Session:
             experiment = self.thread.node.experiments.own
             earlier = Earlier(has_ended, self._origin.recipe, experiment, is_partial)
             self.runtime.earlier[self._identity] = earlier
+            if self.loop.end == "partial" and not is_partial:
+                self.runtime.unraised[self._identity] = os.getpid()
+            elif self.loop.end in ("partial", "complete"):
+                self.runtime.unraised.pop(self._identity, None)
             if cause in ("call", "exit") and self.together is not None:
                 self.together.scoreboard.tell_of_doubts()
         if cause in ("call", "exit"):
@@ -267,15 +275,30 @@ class Session:
 
 
 def _close_all(runtime: Runtime) -> None:
-    for session in list(runtime.joined.values()):
-        has_failed = cause_of(new_error(session.harmless_errors, is_at_exit=True)) == "error"
-        try:
-            session.close("error" if has_failed else "exit", sync=True)
-        except OutOfMemoryError as error:
-            log.error("the last steps may not be saved: %s", error)
-        except SaveError:
-            pass  # the node has logged it, and nothing can change the exit status any more
-        except (TaskError, RunError) as refusal:
-            log.error("%s", refusal)
-        except Exception:  # the loop may have died of a broken accelerator
-            log.exception("the last steps could not be saved")
+    """A forked worker runs this too, and none of its parent's runs is its own."""
+    own = [one for one in runtime.joined.values() if one.started().pid == os.getpid()]
+    statuses = [_close_at_exit(session) for session in own]
+    statuses += [_PARTIAL for pid in runtime.unraised.values() if pid == os.getpid()]
+    runtime.unraised.clear()
+    # an error that has ended the program has given it a status already
+    if any(statuses) and new_error((), is_at_exit=True) is None:
+        runtime.exit_with(max(statuses))
+
+
+def _close_at_exit(session: Session) -> int:
+    """Close a swarm that the program has left open, and return the status that this calls for."""
+    has_failed = cause_of(new_error(session.harmless_errors, is_at_exit=True)) == "error"
+    try:
+        session.close("error" if has_failed else "exit", sync=True)
+    except OutOfMemoryError as error:
+        log.error("the last steps may not be saved: %s", error)
+    except SaveError:
+        pass  # the node has logged it
+    except (TaskError, RunError) as refusal:
+        log.error("%s", refusal)
+        return _PARTIAL if isinstance(refusal, PartialResultError) else _FAILED
+    except Exception:  # the loop may have died of a broken accelerator
+        log.exception("the last steps could not be saved")
+    else:
+        return _PARTIAL if session.loop.end == "unfinished" else 0
+    return _FAILED

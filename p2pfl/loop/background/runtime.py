@@ -24,6 +24,7 @@ from p2pfl.machine.worker import background
 from p2pfl.node import Node
 from p2pfl.ports import Evaluation
 from p2pfl.support import spool, system
+from p2pfl.support.exit_status import replace_exit_status
 
 log = logging.getLogger(__name__)
 
@@ -188,10 +189,13 @@ class Runtime:
     Attributes:
         start: starts a node; see `ThreadRunner`.
         at_exit: has a function called when the program ends.
+        exit_with: gives it another exit status, when called from such a function.
         on_steps: is told of the loop's steps, which in a simulation take their time there.
         joined: the program's open sessions by state directory, so that a notebook cell can run
             again.
         earlier: by the same keys, what is left of the last session that it has closed.
+        unraised: by the same keys, the id of the process whose last run has ended partial without
+            an error that said so.
         configure: returns the configuration, key and invitation to use in place of the program's.
         on_report: is told of each `Swarm.report`, also after the node has stopped.
         random_bytes: the source of the secrets behind the noise of Opacus.
@@ -202,9 +206,11 @@ class Runtime:
     timing: Timing = field(default_factory=Timing)
     start: Callable[[Prepared, Attend, Callable[[], None]], Runner] = ThreadRunner
     at_exit: Callable[[Callable[[], None]], object] = _at_exit
+    exit_with: Callable[[int], None] = replace_exit_status
     on_steps: Callable[[int], None] = lambda steps: None
     joined: dict[Hashable, Any] = field(default_factory=dict)
     earlier: dict[Hashable, Earlier] = field(default_factory=dict)
+    unraised: dict[Hashable, int] = field(default_factory=dict)
     configure: Configure = lambda config, key, invitation: (config, key, invitation)
     on_report: Callable[[Evaluation], None] = lambda report: None
     random_bytes: Callable[[int], bytes] = os.urandom

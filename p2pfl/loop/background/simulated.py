@@ -64,6 +64,7 @@ def runtime_of(
         timing=Timing(world.clock(host), cpu_clock, VirtualQueue, queued_s),
         start=partial(SimulatedRunner, world, host, kill),
         at_exit=exits.callback,
+        exit_with=lambda status: None,
         on_steps=take_steps,
         random_bytes=world.rng("secrets", host.place, host.starts).bytes,
         configure=_without_new_key,

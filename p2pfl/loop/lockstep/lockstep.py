@@ -33,7 +33,7 @@ from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
 from p2pfl.loop.background.learner import LoopLearner, kept_loss
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
-from p2pfl.loop.protocol import Checked, CloseCause, Loop
+from p2pfl.loop.protocol import Checked, CloseCause, End, Loop
 from p2pfl.loop.script_model import ScriptModel
 from p2pfl.node.config_checks import idle_warnings, idle_without_epochs
 from p2pfl.ports import Evaluation
@@ -196,6 +196,13 @@ class LockstepLoop(Loop):
         return self._member.rounds is not None and self._own.is_final
 
     @property
+    def end(self) -> End:
+        """See `Loop`."""
+        if (seal := self._member.seal) is not None:
+            return "partial" if seal.is_partial else "complete"
+        return "unfinished" if self._member.rounds and self._own.plan else "none"
+
+    @property
     def provenance(self) -> Provenance:
         """That of the common model."""
         sealed = self._member.results.sealed
@@ -264,7 +271,7 @@ class LockstepLoop(Loop):
         """See `Loop`."""
         if model is not None:
             raise ConfigError(
-                f"a lockstep has one model; `p2pfl export --model {model}` gives that"
+                f"a lockstep has one model; `p2pfl export NODE FILE --model {model}` gives that"
             )
         return self.sync()
 

@@ -9,8 +9,9 @@ from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
-from p2pfl.loop.protocol import CloseCause
+from p2pfl.loop.protocol import CloseCause, End
 from p2pfl.loop.run.counter import Counter
+from p2pfl.updates.rules.plan.phases import Phase
 
 
 class EpochsLoop:
@@ -113,7 +114,8 @@ class EpochsLoop:
             lifecycle.end()
         if lifecycle.has_ended and model not in (None, SEALED):
             raise ConfigError(
-                f"the run has ended with one model; `p2pfl export --model {model}` gives another"
+                f"the run has ended with one model; `p2pfl export NODE FILE --model {model}` gives "
+                "another"
             )
         return self._own.model.held() if lifecycle.has_ended else self._own.show(model)
 
@@ -141,6 +143,13 @@ class EpochsLoop:
         """End the run, but keep the swarm open: the script may still come to a barrier."""
         self._counter.end()
         return False
+
+    @property
+    def end(self) -> End:
+        """See `Loop`."""
+        if self.run.final is None and self.run.course.phase is not Phase.DONE:
+            return "unfinished" if self.run.course.has_begun else "none"
+        return "partial" if self.run.sealer.departure.is_partial else "complete"
 
     def close(self, cause: CloseCause, *, sync: bool) -> None:
         """Seal the result with the others, or leave the run to them after a failure."""

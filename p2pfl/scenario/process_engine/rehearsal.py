@@ -60,6 +60,7 @@ class Rehearsal:
                     Runtime(
                         start=self._start,
                         at_exit=exits.callback,
+                        exit_with=lambda status: None,  # the scenario reports a partial end
                         on_steps=self._pace,
                         configure=call.configure,
                         on_report=self._on_report,
