@@ -90,7 +90,8 @@ def tokens() -> Data:
     from transformers import AutoTokenizer
 
     topics = [(FORTUNES / topic).read_bytes() for topic in ("people", "songs-poems")]
-    texts = [one.decode(errors="ignore")[:150_000] for one in (_source("asyncio"), *topics)]
+    words = [one.decode(errors="ignore")[:150_000].split() for one in (_source("asyncio"), *topics)]
+    texts = list(map(" ".join, words))  # or the loss would mostly be about indentation
     encoded = AutoTokenizer.from_pretrained(PRETRAINED)(texts, verbose=False).input_ids
     return _windows(encoded, held_out=2, tested=16)
 
