@@ -294,8 +294,14 @@ async def start_node(
     given["discovery"] = discovery
     async with node_from_options(given) as node:
         yield node
-    if (progress := node.status()["progress"]) and progress.get("is_partial"):
-        raise PartialResultError(progress["text"])
+    if has_partial_end(node):
+        raise PartialResultError(node.status()["progress"]["text"])
+
+
+def has_partial_end(running: RunningNode) -> bool:
+    """Whether a node's own run has ended partial; one without data only relays those of others."""
+    progress = running.node.mode.describe() or {}
+    return bool(progress.get("is_partial")) and running.node.learner.has_data
 
 
 @asynccontextmanager

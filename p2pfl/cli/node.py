@@ -298,6 +298,7 @@ async def _run(
         network: file with the simulated network conditions of an experiment.
     """
     from p2pfl.build import run_node
+    from p2pfl.build.running import has_partial_end
     from p2pfl.machine.worker import background
 
     task = asyncio.current_task()
@@ -332,7 +333,7 @@ async def _run(
             async with background(**jobs):
                 reason = await started.stopped()
                 return _with_next_step(reason, started.status(), ready.config)
-    if started is not None and (started.status()["progress"] or {}).get("is_partial"):
+    if started is not None and has_partial_end(started):
         code = code or PARTIAL  # as while it stays for the others after such an end
     return "by a signal", code
 
