@@ -271,11 +271,16 @@ class Member:
         if not own.is_sealed:
             return False
         lacking = (rounds.holders()[seat] for seat in self._awaited())
-        is_needed = any(note and not self.peers.has_exited(note.node) for note in lacking)
+        is_needed = any(note and self._may_ask_for_seal(note) for note in lacking)
         if is_needed and rounds.waited_s(now) < min(SILENCE_S, rounds.wait_s):
             return False
         self._parts_at = min(self._parts_at, now + _PARTING_S)
         return self.links.is_delivered() or now >= self._parts_at
+
+    def _may_ask_for_seal(self, note: Note) -> bool:
+        """A silent member may only stand still, but behind a host even its goodbye is not heard."""
+        is_direct = note.node in self.peers.last_addresses
+        return self._rounds.is_here(note) or (is_direct and not self.peers.has_exited(note.node))
 
     def _awaited(self) -> list[int]:
         rounds = self._rounds
