@@ -224,8 +224,8 @@ class Keys:
         with self._saving:
             if (ring := self.holder.ring) != self._saved:
                 files.save_node_ring(self._path, ring, self._origin)
-                before, self._saved = self._saved, ring
-                if ring.has_changed and (before is None or _differ_in_keys(before, ring)):
+                self._saved = ring
+                if ring.has_changed:
                     files.remember_change(self._swarm, ring)
                 files.update_users_ring(self._swarm, ring, self._origin)
 
@@ -262,10 +262,6 @@ class Keys:
             "unconfirmed": {node: ring.members[node].name for node in awaited},
             "locked_out": {node: one.name for node, one in ring.locked_out.items()},
         }
-
-
-def _differ_in_keys(one: Ring, other: Ring) -> bool:
-    return (one.secret, one.made, one.locked_out) != (other.secret, other.made, other.locked_out)
 
 
 def _has_other_key(path: Path, key: SwarmKey) -> ProtectionError:

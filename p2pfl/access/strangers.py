@@ -97,6 +97,11 @@ class Strangers:
 
     def _describe(self, peer: PeerAnnouncement, more: str = "") -> str:
         who, swarm = named(peer.name or "", peer.addresses[0]) + more, self._node.config.swarm
+        if self._has_replaced_key(peer):
+            return one_line(
+                f"{who} has a key that this swarm has replaced, as a lost device does, and so "
+                f"trains apart; only if it is in your hands, {self._pairing()}"
+            )
         has = "another key" if self._node.transport.authenticates else "a key"
         has = has if peer.is_keyed else "no key"
         if self._is_member(peer):
@@ -112,6 +117,15 @@ class Strangers:
         elif peer.is_keyed and self._is_member(peer):  # this node may be the one with a lost key
             fix = "run `p2pfl pair` at the one with the newer key, and give the other `--join CODE`"
         else:
-            pair = f"p2pfl pair --at {shell.quote(self._at)}"
-            fix = f"run `{pair}` here, and start that node with `--join CODE`"
+            fix = self._pairing()
         return one_line(f"{what}; if they belong together, {fix}")
+
+    def _has_replaced_key(self, peer: PeerAnnouncement) -> bool:
+        from p2pfl.lan.discovery.announcement import keyed_name  # only for mDNS
+
+        earlier = self._holder.ring.all_keys()[1:] if self._holder else []
+        return any(peer.swarm == keyed_name(key.tag) for key in earlier)
+
+    def _pairing(self) -> str:
+        pair = f"p2pfl pair --at {shell.quote(self._at)}"
+        return f"run `{pair}` here, and start that node with `--join CODE`"

@@ -107,10 +107,14 @@ async def test_the_line_that_pair_prints_joins(devices):
 async def test_two_swarms_of_one_name_become_one_as_their_warnings_say(devices):
     here = {"swarm": f"shop-{new_code()}", "mdns": True, "interfaces": ["lo"]}
     await devices.start("anna", **here)
-    others = {"boris": {}, "clara": {"open": True}}
+    await devices.lock_out("anna")
+    others = {"found": {}, "boris": {"key": None}, "clara": {"key": None, "open": True}}
     for name, options in others.items():
-        await devices.start(name, on=name, key=None, **here, **options)
-    await come_true(lambda: all("train apart" in devices.warnings(one) for one in devices.nodes))
+        await devices.start(name, on=name, **here, **options)
+        await come_true(lambda: "as a lost device does" in devices.warnings("anna"))
+    await come_true(
+        lambda: all("train apart" in devices.warnings(one) for one in ("boris", "clara"))
+    )
     pairing = offered(devices.warnings("anna"), "pair")
     assert "`--join CODE` in place of --open" in devices.warnings("clara")
     for name in others:
