@@ -26,7 +26,7 @@ from p2pfl.core.events import Event
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.settings import Settings
-from p2pfl.core.results.experiment import Experiment
+from p2pfl.core.results.experiment import Experiment, Split
 from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
 from p2pfl.core.update.base import Movement
@@ -253,11 +253,12 @@ class Learner(Protocol):
         task_digest: short, in hex, of the task's file or built-in name; empty for tables and loops.
         began_from: a loop states it in its receipts, as the fact `seal.BEGAN`.
         data_digest: of a task's training data, if they are in memory; it is never sent.
+        split: of the data of a task file, likewise.
         budget: what its steps are charged to, if they are differentially private.
         has_own_noise: its script makes the steps differentially private, with Opacus.
         has_plain_steps: something in this run has bypassed that noise, so it claims no guarantee.
         starts_anew: its script has asked for a new model, with `resume=False`.
-        is_next_fold: it starts anew unasked, where the same script on 0.17 continues.
+        is_next_fold: it starts anew unasked, after a run of the same process has ended.
         experiment: the one in which a loop starts; None leaves that to the node's checkpoint.
         has_data: False for a member that only mixes; its `initial` weights are never used.
         awaits_data: it has no training samples yet, and takes no step until a `reload` finds some.
@@ -296,6 +297,7 @@ class Learner(Protocol):
     task_digest: str = ""
     began_from: str = ""
     data_digest: str = ""
+    split: Split | None = None
     budget: Budget | None = None
     has_own_noise: bool = False
     has_plain_steps: bool = False

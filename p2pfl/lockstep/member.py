@@ -23,6 +23,7 @@ from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite
+from p2pfl.core.parameters.initial import Beginning, beginning_of
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import TRAINED, Seal
@@ -94,6 +95,9 @@ class Member:
         config, stored = self.config, self.results.sealed
         settings = self.learner.settings.encoded
         model = self.links.blobs.hold(self.state.x.view(np.uint8))
+        first = Beginning(0, 0, 0)
+        if self.state.age == 1:  # new weights have no age, and a higher one decides by itself
+            first = beginning_of(self.learner.layout, self.state.x)
         own = Note(
             node=self.me,
             name=printable(config.name),
@@ -108,6 +112,9 @@ class Member:
             run=max(config.stop.run_number, stored.provenance.run + 1 if stored else 1),
             position=Position(0, steps_of(self.state.age), model),
             adds=adds,
+            place=self.links.rpc.experiments.own.place,
+            loaded=first.loaded,
+            loaded_mark=first.loaded_mark.to_bytes(8) if first.loaded_mark else b"",
         )
         wait_s = 60 * config.stop.wait_minutes
         self.rounds = Rounds(own, self.links.blobs, model_bytes=self.state.x.nbytes, wait_s=wait_s)

@@ -28,8 +28,9 @@ from p2pfl.errors import (
     memory_errors,
 )
 from p2pfl.loop.background.learner import LoopLearner, as_list
+from p2pfl.loop.background.rows import LoaderRows
 from p2pfl.loop.background.runtime import RUNTIME, Runtime
-from p2pfl.loop.background.sequel import ENDED, Earlier
+from p2pfl.loop.background.sequel import ENDED, Earlier, other_rows
 from p2pfl.loop.background.start import LoopStart
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
@@ -66,7 +67,7 @@ class Session:
         identity: Hashable,
         *,
         quiet: bool,
-        start: Callable[[LoopLearner, Earlier | None], LoopStart],
+        start: Callable[[LoopLearner, Earlier | None, tuple[int, ...]], LoopStart],
         result: str | None,
         share: Share | None,
     ) -> None:
@@ -80,7 +81,7 @@ class Session:
         self.loop: Loop
         self.counter: Counter | None = None
         self.together: Together | None = None
-        self.is_closed = self.has_stepped = False
+        self.is_closed = self.has_stepped = self._has_other_rows = False
         self.harmless_errors = standing_errors()
         if model is not None:
             self.start(model)
@@ -100,7 +101,8 @@ class Session:
         self.learner = cast(LoopLearner, ready.learner)
         self.weights = self.learner.weights
         earlier = self.runtime.earlier.get(self._identity)
-        self._origin = start = self._make_start(self.learner, earlier)
+        self._member = ready.config.swarm, ready.config.name
+        self._origin = start = self._make_start(self.learner, earlier, self._ended_elsewhere())
         choose = start.choose if self.share is None else start.choose_for_lockstep
         ready = replace(ready, choose_start=choose)
         thread = NodeThread(self.runtime, ready, self.learner, start.check, quiet=self.quiet)
@@ -121,6 +123,12 @@ class Session:
                 self.learner.opacus.begin(thread.node.incarnation, thread.state.own_steps)
                 self.learner.contract.steps.listeners.insert(0, self.learner.opacus)
 
+    def _ended_elsewhere(self) -> tuple[int, ...]:
+        """Return the keys of this member's folds that had state directories of their own."""
+        others = (one for at, one in reversed(self.runtime.earlier.items()) if at != self._identity)
+        ended = (one for one in others if one.has_ended and one.member == self._member)
+        return tuple(key for one in ended for key in one.experiment.keys)
+
     def _make_loop(self, thread: NodeThread) -> Loop:
         parts = self.model, thread, self.learner, self.runtime.on_steps, self.checked
         if self.share is None:
@@ -135,8 +143,17 @@ class Session:
         loader: Iterable[Any] = range(0),
         each_step: Any = None,
         each_epoch: Any = None,
+        *,
+        data: Any = None,
     ) -> Counter:
-        """Replace the gossip with a run, and wait for its members."""
+        """Replace the gossip with a run, and wait for its members.
+
+        Args:
+            data: the loader of a trainer, which draws its batches itself.
+
+        Raises:
+            StateError: the node has resumed a run unasked, but the loader lacks some of its rows.
+        """
         from p2pfl.loop.run.counter import Counter
         from p2pfl.loop.run.loop import EpochsLoop
         from p2pfl.loop.run.planned import Lifecycle
@@ -161,6 +178,7 @@ class Session:
         by_step = [Scheduler(one, "each_step", call) for one in as_list(each_step)]
         by_epoch = [Scheduler(one, "each_epoch", call) for one in as_list(each_epoch)]
         wait_for = members_for(thread.node.config, wait_for)
+        self._take_rows(loader if data is None else data)
         gossip.settle()
         run = begin_run(thread, learner, plan, loader, 1 if self.runtime.is_alone else wait_for)
         lifecycle = Lifecycle(self.model, thread, learner, run, self.checked, quiet=self.quiet)
@@ -174,6 +192,22 @@ class Session:
         self._origin.on_run(run.number, is_resumed=run.is_resumed)
         follow_opacus(learner, lifecycle, thread.state.own_steps)
         return self.counter
+
+    def _take_rows(self, loader: Any) -> None:
+        thread, learner = self.started(), self.learner
+        # even a hash of private records would have no noise
+        is_private = learner.budget is not None or learner.has_own_noise
+        given = LoaderRows(None if is_private else loader)
+        if (before := self._origin.assumed_rows) is not None and not given.include(before):
+            self._has_other_rows = True
+            self.close("error", sync=False)
+            raise other_rows(before, given.rows)
+
+        async def note() -> None:
+            tells = thread.node.config.tells_of_absences
+            thread.node.experiments.on_plan(self._origin.recipe, given.rows, tells=tells)
+
+        thread.call(note)
 
     @contextmanager
     def checked(self, *, is_step: bool = False) -> Iterator[Loop]:
@@ -222,6 +256,8 @@ class Session:
         if self.counter is not None:
             cause = self.counter.cause_to_close(cause)
         has_ended, is_partial = self._comes_to_its_end(cause), False
+        error = new_error(self.harmless_errors, is_at_exit=True)
+        has_failed = self.has_stepped and not isinstance(error, KeyboardInterrupt)
         self.harmless_errors = ()
         if has_ended and isinstance(self.loop, GossipLoop):
             self.learner.notes = {**self.learner.notes, ENDED: pack_json(has_ended)}
@@ -230,13 +266,21 @@ class Session:
         try:
             with suppress(TaskError) if cause == "replaced" else nullcontext():
                 self._close_loop(cause, sync=sync)
-        except RunError as error:
-            has_ended, is_partial = False, isinstance(error, PartialResultError)
+        except RunError as failure:
+            has_ended, is_partial = False, isinstance(failure, PartialResultError)
             raise
         finally:
-            experiment = self.thread.node.experiments.own
-            earlier = Earlier(has_ended, self._origin.recipe, experiment, is_partial)
-            self.runtime.earlier[self._identity] = earlier
+            experiments = self.thread.node.experiments
+            if not experiments.refusal:  # the next start is a second try, and not the next fold
+                self.runtime.earlier[self._identity] = Earlier(
+                    self._member,
+                    has_ended,
+                    self._origin.recipe,
+                    experiments.own,
+                    is_partial,
+                    has_failed,
+                    self._has_other_rows,
+                )
             if self.loop.end == "partial" and not is_partial:
                 self.runtime.unraised[self._identity] = os.getpid()
             elif self.loop.end in ("partial", "complete"):

@@ -46,7 +46,7 @@ class Swarm:
         identity: Hashable,
         *,
         quiet: bool,
-        start: Callable[[LoopLearner, Earlier | None], LoopStart] = LoopStart,
+        start: Callable[[LoopLearner, Earlier | None, tuple[int, ...]], LoopStart] = LoopStart,
         result: str | None = None,
         classes: int = 0,
         share: Share | None = None,
@@ -134,6 +134,7 @@ class Swarm:
             ConfigError: an argument cannot be used, or a setting of `join` rules such a run out.
             RunError: the members have not come within `wait_minutes`, the node has failed, or this
                 member has skipped the rest of its epochs while the others train.
+            StateError: `join` has resumed a run unasked, but the loader lacks some of its rows.
         """
         from p2pfl.learning.data.spawning import warn_of_spawned_workers
         from p2pfl.loop.run.epochs import Epochs

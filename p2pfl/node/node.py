@@ -383,6 +383,7 @@ class Node:
         )
         self.experiments = Experiments(
             own=experiment,
+            name=self.config.name,
             learner=self.learner,
             state=self.state,
             table=self.peers,
@@ -415,7 +416,7 @@ class Node:
             incompatible=self.incompatible,
             experiments=self.experiments,
             first_weights=FirstWeights(
-                self.learner, experiment, self.state, self.peers, self.clock, limit=limit
+                self.learner, self.experiments, self.state, self.peers, self.clock, limit=limit
             ),
             status=self.status,
             learner=self.learner,

@@ -22,6 +22,8 @@ import numpy as np
 from p2pfl.config import StopConfig
 from p2pfl.core.parameters import Vector
 from p2pfl.core.plan import Plan
+from p2pfl.core.results.listing import model_id
+from p2pfl.core.results.provenance import HISTORY
 from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet, SharedUpdates, ShareUpdates
@@ -141,6 +143,10 @@ class PlannedRun(SealedRun):
         )
         self.handoff, replica = member.handoff, member.gossip.replica
         member.gossip.run, member.on_change = run, self._on_change
+        member.before_unrelated = self._keep_earlier_training
+        self._has_earlier_training = (
+            saved.provenance.age > 1 and not earlier.seats and keeper.store.is_enabled
+        )
         member.add_remedies(remedies)
         self.progress = member.progress
         self.quota = Quota(node, self.progress, charged) if charged else None
@@ -253,6 +259,17 @@ class PlannedRun(SealedRun):
     def allow_final_seal(self, reported: Mapping[bytes, Evaluation]) -> None:
         """Let the node sign the end, now that its script reports no further score of the model."""
         self.sealer.reported = reported
+
+    def _keep_earlier_training(self, weights: Vector) -> None:
+        """Keep the model of earlier starts, which the other members' may have nothing of."""
+        if self._has_earlier_training:
+            self._has_earlier_training, provenance = False, self.keeper.latest()
+            log.warning(
+                "another member's model replaces this node's, which is kept as model %s",
+                model_id(provenance),
+            )
+            keeping = self.keeper.results.keep(weights.copy(), provenance, HISTORY)
+            self._spawn(keeping, name="replaced model")
 
     def save_soon(self) -> None:
         """Write a checkpoint in the background, ahead of its time."""

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from p2pfl.errors import TaskError
-from tests.loop.programs import Loops, join
+from tests.loop.programs import Loops, forget_earlier_joins, join
 
 torch = pytest.importorskip("torch")
 nn = torch.nn
@@ -218,6 +218,7 @@ def test_a_restart_remembers_a_step_without_noise():
     def program():
         with pytest.raises(KeyError):
             first.train(bypass_and_fail, wait_for=1)
+        forget_earlier_joins()
         second.train(wait_for=1)
 
     Loops().together(a=program)

@@ -60,9 +60,11 @@ CLAIMS = [
         ShareUpdates: payload
         SharedUpdates: payload
         status: distance sketch
+        Note: loaded loaded_mark
         extension: first
         """,
     ),
+    claim("a checksum of its loader", "weights", "extension: sources"),
     claim("second moments", "second moments", "extension: moments"),
     claim(
         "name, address",
@@ -189,7 +191,7 @@ PROTOCOL = names("""
     ModelReply: age seq
     NodeStatus: ago_s incarnation node values version
     Note: adds averages_edits can_fall_back candidate fallback_round has_left incarnation is_done
-        is_sealed members node offer plan position receipt round_steps run serial wants
+        is_sealed members node offer place plan position receipt round_steps run serial wants
     NoteVersion: node version
     Offer: generation is_pinned names_all reads sites version
     Offset: digest start

@@ -17,6 +17,11 @@ STEP_S = 0.02
 join = partial(p2pfl.join, "loop", name="any", quiet=True)
 
 
+def forget_earlier_joins():
+    """Let the next `join` be that of a new process."""
+    RUNTIME.get().earlier.clear()
+
+
 def polling(condition):
     """Iterate while the condition does not hold, in virtual time."""
     for _ in range(10_000):

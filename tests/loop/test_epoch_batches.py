@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 
 from p2pfl.errors import PartialResultError, RunError
 from tests.loop.epochs import Script
-from tests.loop.programs import join
+from tests.loop.programs import forget_earlier_joins, join
 
 pytestmark = pytest.mark.slow
 
@@ -162,6 +162,7 @@ def test_an_epoch_can_be_looked_at_scored_and_shown_as_a_loader(loops):
 @pytest.mark.parametrize("has_generator", [False, True])
 def test_a_restart_goes_on_with_the_rows_and_the_layers_that_were_due(loops, caplog, has_generator):
     def train(fails_at=None):
+        forget_earlier_joins()
         trainer = Trainer()
         generator = torch.Generator().manual_seed(1) if has_generator else None
         loader = DataLoader(range(12), shuffle=True, generator=generator)

@@ -9,7 +9,7 @@ import pytest
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import Script, add_host, have_one_result, play
-from tests.loop.programs import Loops, join
+from tests.loop.programs import Loops, forget_earlier_joins, join
 from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
@@ -202,6 +202,7 @@ def fails_after(number):
     def script():
         with pytest.raises(ZeroDivisionError):
             Script("a", after_epoch=lambda swarm, epoch: epoch == number and 1 / 0)()
+        forget_earlier_joins()
 
     return script
 

@@ -7,7 +7,12 @@ from functools import partial
 import numpy as np
 import pytest
 
-from p2pfl.core.results.experiment import Experiment, pack_experiment, unpack_experiment
+from p2pfl.core.results.experiment import (
+    Experiment,
+    pack_experiment,
+    pack_sources,
+    unpack_experiment,
+)
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import PartialResultError, RunError, StateError, WireError
 from p2pfl.sim.threads import sleep
@@ -153,20 +158,24 @@ def test_a_script_that_begins_anew_does_not_join_the_later_fold_that_it_has_left
 def test_a_trial_does_not_resume_a_pruned_one(loops):
     torch = pytest.importorskip("torch")
 
-    def trial(rate):
+    def trial(rate, stop, **options):
         model = torch.nn.Linear(2, 1)
         optimizer = torch.optim.SGD(model.parameters(), rate)
-        with suppress(KeyError), join(model, optimizer) as swarm:
+        with suppress(stop), join(model, optimizer, **options) as swarm:
             for _ in range(20):
                 model(torch.ones(2)).backward()
                 optimizer.step()
                 swarm.step()
-            raise KeyError
+            raise stop
 
     def search():
-        trial(0.1), trial(0.1)
-        with pytest.raises(StateError, match="another model or optimizer"):
-            trial(0.2)
+        trial(0.1, KeyboardInterrupt)
+        with pytest.raises(StateError, match=r"had lr 0\.1, which is now 0\.2"):
+            trial(0.2, KeyError)
+        trial(0.1, KeyError)
+        with pytest.raises(StateError, match="left its last run before the end"):
+            trial(0.1, KeyError)
+        trial(0.1, KeyError, resume=True), trial(0.1, KeyError, resume=False)
 
     loops.together(a=search)
 
@@ -200,25 +209,8 @@ def test_a_peer_that_still_has_the_finished_run_is_kept_apart(loops, caplog, is_
     a, b, *_ = loops.play(script)
     assert trained(a) == {(1, "a")}
     assert trained(b) == {(0, "a"), (0, "b")}
-    assert "b does not mix with us: it is still in an earlier experiment" in caplog.text
-
-
-def test_the_next_fold_does_not_take_the_model_that_0_17_goes_on_from(loops):
-    def ours():
-        fold("a", 0, wait_for=2)
-        with pytest.raises(RunError, match=r"0\.17 goes on from the last one"):
-            fold("a", 1, wait_for=2, wait_minutes=0.2)
-
-    async def theirs():
-        for number in range(2):
-            program = partial(fold, "b", number, wait_for=2, resume=True, wait_minutes=0.3)
-            with suppress(RunError):
-                await asyncio.gather(loops.run("b", program), as_release_0_17(loops, "b"))
-
-    async def both():
-        await asyncio.gather(loops.run("a", ours), theirs())
-
-    loops.play(both)
+    why = "its release does not say" if is_old else "it is still in an earlier experiment"
+    assert f"b does not mix with us: {why}" in caplog.text
 
 
 def test_folds_whose_members_have_never_met_are_kept_apart(loops, caplog):
@@ -239,30 +231,24 @@ def loading(after_s, steps=200, wait_for=None, **options):
     return fold("a", 0, steps, wait_for, first=LOADED.copy(), **options)
 
 
-@pytest.mark.parametrize(
-    ("after_s", "wait_for", "is_old"),
-    [(0, None, False), (2, None, False), (2, None, True), (0, 2, False), (2, 1, False)],
-)
-def test_loaded_weights_replace_a_peers_first_steps(loops, after_s, wait_for, is_old):
-    async def script():
-        a = loops.run("a", partial(loading, after_s, 400, wait_for))
-        b = loops.run("b", partial(fold, "b", 0, 400, wait_for))
-        return await asyncio.gather(a, b, *([as_release_0_17(loops, "b")] if is_old else []))
-
-    for result in loops.play(script)[:2]:
+@pytest.mark.parametrize(("after_s", "wait_for"), [(0, None), (2, None), (0, 2), (2, 1)])
+def test_loaded_weights_replace_a_peers_first_steps(loops, after_s, wait_for):
+    a, b = partial(loading, after_s, 400, wait_for), partial(fold, "b", 0, 400, wait_for)
+    for result in loops.together(a=a, b=b):
         assert result[2:] == pytest.approx(LOADED[2:], abs=0.01)
         assert trained(result - LOADED) >= {(0, "a"), (0, "b")}
 
 
-def test_loaded_weights_beside_a_long_training_need_a_choice(loops):
+@pytest.mark.parametrize("keeps_own", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_loaded_weights_beside_a_long_training_need_a_choice(loops, keeps_own):
     def choosing():
         with pytest.raises(RunError, match=r"b has taken .* steps from new ones.*age=1 ") as error:
             loading(20)
         age = int(str(error.value).split("age=")[1].split()[0])
-        return loading(0, resume=False, age=age)
+        return loading(0, resume=False, age=age if keeps_own else 1)
 
     for result in loops.together(a=choosing, b=partial(fold, "b", 0, 1500)):
-        assert result[2:] == pytest.approx(LOADED[2:], abs=0.01)
+        assert result[2:] == pytest.approx(keeps_own * LOADED[2:], abs=0.01)
 
 
 def test_loaded_weights_do_not_give_way_to_the_checkpoint_of_another_training(loops):
@@ -280,3 +266,9 @@ def test_an_experiment_survives_the_wire_and_damage_is_refused():
     for damaged in (b"", data[:-1], data[:-8], data + bytes(400)):
         with pytest.raises(WireError):
             unpack_experiment(damaged)
+    experiment = Experiment((1, 2), (3,), 2, 0, loaded_mark=2**63, sources=((4, 5), (6, 7)))
+    sources = pack_sources(experiment)
+    assert unpack_experiment(data, sources) == (experiment, 40)
+    for damaged in (sources[:3], sources[:-1], sources + bytes(400)):
+        with pytest.raises(WireError):
+            unpack_experiment(data, damaged)

@@ -1,6 +1,7 @@
 """Loops that gossip from different first weights go on from those of one member."""
 
 import asyncio
+import re
 from contextlib import suppress
 from functools import partial
 
@@ -8,6 +9,7 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters.initial import are_unrelated, mark_of
+from p2pfl.errors import RunError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.threads import sleep
@@ -51,11 +53,12 @@ def assert_all_have_one_draw(results, firsts):
 
 
 def test_a_mark_tells_another_draw_but_not_a_few_steps():
-    layout = layout_of(drawn(0))
-    marks = [mark_of(layout, drawn(seed).ravel()) for seed in range(30)]
+    marks = [mark_of([drawn(seed)]) for seed in range(30)]
     assert all(are_unrelated(one, other) for one in marks for other in marks if one is not other)
-    assert not are_unrelated(marks[0], mark_of(layout, (drawn(0) + 0.1 * drawn(1)).ravel()))
-    assert mark_of(layout, np.zeros(400, np.float32)) is None
+    assert not are_unrelated(marks[0], mark_of([drawn(0) + 0.1 * drawn(1)]))
+    assert are_unrelated(mark_of([drawn(0) + 1]), mark_of([drawn(1) + 1]))
+    assert are_unrelated(*(mark_of([drawn(at, 4), drawn(at + 1, 4)]) for at in (0, 2)))
+    assert not mark_of([np.zeros((20, 20), np.float32)])
 
 
 @pytest.mark.parametrize("members", [2, pytest.param(6, marks=pytest.mark.slow)])
@@ -230,3 +233,80 @@ def test_a_loop_that_ends_while_it_gives_way_has_stored_its_training(is_broken_o
 
     assert loops.play(script) == (0 if is_broken_off else 50)
     assert ("before the other member's model arrived" in caplog.text) != is_broken_off
+
+
+def trained_apart(seed):
+    """Nothing shows a lone matrix of normal values to be new."""
+    return np.random.default_rng(seed).normal(0, 0.05, (20, 20)).astype(np.float32)
+
+
+@pytest.mark.parametrize("mode", ["gossip", "steps", "relayed"])
+def test_unrelated_weights_that_may_be_trained_are_refused_until_all_load_the_same(loops, mode):
+    firsts = [trained_apart(0), trained_apart(1)]
+
+    def run(name, weights, **options):
+        with join(weights, name=name, wait_minutes=0.2, **options) as swarm:
+            for _ in range(60) if mode == "gossip" else swarm.steps(20, wait_for=2):
+                weights = swarm.mix(weights + np.float32(1e-6))
+        return weights
+
+    def member(name, first):
+        with pytest.raises(RunError) as refusal:
+            run(name, first.copy())
+        sleep(30 - loops.world.loop.time())
+        return str(refusal.value), run(name, firsts[0].copy(), resume=False)
+
+    if mode == "relayed":
+        loops.host("a"), loops.host("b")
+        loops.world.loop.call_at(0.1, add_host(loops, layout=layout_of(firsts[0])))
+    ends = loops.together(a=partial(member, "a", firsts[0]), b=partial(member, "b", firsts[1]))
+    assert any("may both be trained; load the same file" in refusal for refusal, _ in ends)
+    assert_all_have_one_draw([weights for _, weights in ends], firsts)
+
+
+def test_a_newcomer_with_other_loaded_weights_stops_nobody_else(loops):
+    firsts = [trained_apart(0), trained_apart(1)]
+
+    def late():
+        with pytest.raises(RunError, match="may both be trained"):
+            train("b", firsts[1], after_s=3)
+
+    result, _ = loops.together(a=partial(train, "a", firsts[0], 250), b=late)
+    assert sources_of(result, firsts) == {0}
+
+
+def test_models_that_were_trained_in_earlier_starts_are_not_averaged(loops):
+    firsts = [drawn(0), drawn(1)]
+
+    def again(name, first):
+        with pytest.raises(RunError, match=r"from unrelated first weights.*same seed"):
+            train(name, first, resume=True)
+        sleep(1)
+        return train(name, firsts[0], 40, resume=False)
+
+    async def script():
+        for name, first in zip("ab", firsts, strict=True):
+            await loops.run(name, partial(train, name, first, 40))
+        starts = (partial(again, *one) for one in zip("ab", firsts, strict=True))
+        return await asyncio.gather(*map(loops.run, "ab", starts, strict=True))
+
+    assert_all_have_one_draw(loops.play(script), firsts)
+
+
+def test_a_run_keeps_the_earlier_training_that_another_members_model_replaces(loops, caplog):
+    def again(name, first):
+        with join(first.copy(), name=name, resume=True) as swarm:
+            for _ in swarm.steps(5, wait_for=2):
+                first = swarm.mix(first)
+
+    async def script():
+        await loops.run("a", partial(train, "a", drawn(0), 40))
+        await loops.run("b", partial(train, "b", drawn(1), 20))
+        await asyncio.gather(*(loops.run(one, partial(again, one, drawn(2))) for one in "ab"))
+        return await loops.run("b", fetch)
+
+    def fetch():
+        with join(drawn(2), name="b", resume=True) as swarm:
+            return swarm.result(re.search(r"which is kept as model (\w+)", caplog.text)[1])
+
+    assert sources_of(loops.play(script), [drawn(0), drawn(1)]) == {1}

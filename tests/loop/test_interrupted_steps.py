@@ -9,7 +9,7 @@ import torch
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import have_one_result, play
 from tests.loop.meetings import Meeter, mean_of
-from tests.loop.programs import join
+from tests.loop.programs import forget_earlier_joins, join
 
 
 def with_arrays(rank):
@@ -99,6 +99,7 @@ def test_a_layer_that_was_unfrozen_at_one_step_trains_after_a_restart(loops):
     def twice():
         with pytest.raises(OSError):
             run(fails_at=12)
+        forget_earlier_joins()
         return run(fails_at=0)
 
     assert loops.together(a=twice) == [True]

@@ -1,12 +1,14 @@
 """A lockstep gives a script the model that it means, or an error."""
 
+import asyncio
 from contextlib import suppress
 from functools import partial
 
 import pytest
 import torch
 
-from p2pfl.errors import PartialResultError, StateError
+from p2pfl.errors import LockstepError, PartialResultError, StateError
+from p2pfl.sim.threads import sleep
 from tests.loop.lockstep import Point, loop
 from tests.loop.programs import join
 
@@ -59,3 +61,34 @@ def test_a_script_that_failed_in_a_later_fold_does_not_rejoin_that_with_its_firs
         return await loops.run("a", alone())
 
     assert loops.play(script).seal.is_complete
+
+
+def test_a_member_that_is_restarted_alone_joins_a_later_fold_only_if_it_asks_to(loops):
+    async def restarted():
+        await loops.run("a", lambda: (loop([1, 1], 5)(), failing()))
+        with pytest.raises(LockstepError, match=r"b \(in experiment 2 of its program"):
+            await loops.run("a", loop([1, 1], 400, resume=False, wait_minutes=0.05))
+        return await loops.run("a", loop([1, 1], 400, resume=True))
+
+    def other():
+        loop([1, 1], 5)()
+        return loop([1, 1], 400, after_step=lambda *_: sleep(0.05))()
+
+    async def both():
+        return await asyncio.gather(restarted(), loops.run("b", other))
+
+    a, b = loops.play(both)
+    assert a.seal.model_id == b.seal.model_id
+
+
+def test_unrelated_weights_that_may_be_trained_do_not_begin(loops):
+    def member(seed):
+        def model():
+            point = Point()
+            point.ballast.data = torch.randn(300, generator=torch.Generator().manual_seed(seed))
+            return point
+
+        with pytest.raises(LockstepError, match="unrelated first weights that may be trained"):
+            loop([1, 1], 5, model=model, wait_minutes=0.1)()
+
+    loops.together(a=partial(member, 0), b=partial(member, 1))

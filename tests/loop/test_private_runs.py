@@ -229,7 +229,11 @@ def test_a_restart_cannot_raise_the_limit(kind, first, second, most, tmp_path, c
 
 
 @pytest.mark.parametrize(("kind", "at_most"), [("plain", None), ("plain", 1), ("hooks", None)])
-def test_a_restart_with_opacus_tells_of_steps_without_noise(kind, at_most, tmp_path, caplog):
+def test_a_restart_with_opacus_tells_of_steps_without_noise(
+    kind, at_most, tmp_path, monkeypatch, caplog
+):
+    monkeypatch.setitem(globals(), "join", partial(join, resume=True))
+
     def fails(member, at_most):
         with member.join() as swarm:
             for epoch in swarm.epochs(3, member.loader, wait_for=1, at_most=at_most):

@@ -14,7 +14,7 @@ from p2pfl.build import config_from_options
 from p2pfl.sim.threads import sleep
 from p2pfl.storage.kept_models import choose_model, list_models
 from tests.loop import lockstep
-from tests.loop.programs import meet, polling, virtually
+from tests.loop.programs import forget_earlier_joins, meet, polling, virtually
 from tests.loop.test_swarm import LOCAL, Loop
 from tests.loop.test_swarm import join as join
 
@@ -77,6 +77,7 @@ def test_a_program_that_runs_again_after_a_failure_continues(join, how):
     with suppress(KeyError), join("a", first.model, first.optimizer) as swarm:
         first.train(60, swarm)
         raise KeyError
+    forget_earlier_joins()
     join("a", second.model, second.optimizer)
     same(second.model, first.model)
 
@@ -85,7 +86,7 @@ def test_a_program_that_runs_again_after_a_failure_continues(join, how):
 @virtually
 def test_loaded_weights_that_a_peer_replaces_are_kept_and_named(loops, caplog, is_trained):
     early, late = Loop(0), Loop(1)
-    early.train(30, peer := loops.join("a", early.model, age=1))  # so only the ages count
+    early.train(30, peer := loops.join("a", early.model, age=2))  # so only the ages count
     peer.sync()
     late.train(30 * is_trained)
     loaded = vector(late.model)

@@ -125,7 +125,8 @@ class Script:
             loader, *optimizers = accelerator.prepare(loader, *optimizers)
             schedulers = [accelerator.prepare(one) for one in schedulers]
         self.rates, self.saved = [], None
-        with join(model, optimizers) if is_joined else nullcontext() as swarm:
+        resume = True if saved else None  # a saved optimizer may have another rate
+        with join(model, optimizers, resume=resume) if is_joined else nullcontext() as swarm:
             given = {self.when: schedulers, "wait_for": self.wait_for}
             for epoch in swarm.epochs(EPOCHS, loader, **given) if swarm else range(EPOCHS):
                 source = epoch if swarm else loader

@@ -6,7 +6,7 @@ import pytest
 from p2pfl.errors import ConfigError, RunError
 from tests.loop.epochs import have_one_result, play
 from tests.loop.meetings import Meeter
-from tests.loop.programs import join
+from tests.loop.programs import forget_earlier_joins, join
 
 
 def ending(loops):
@@ -58,6 +58,7 @@ def test_a_restart_goes_on_at_its_step(loops):
         with pytest.raises(ZeroDivisionError):
             script()
         script.meets = lambda at: False
+        forget_earlier_joins()
         script()
 
     loops.together(a=twice)

@@ -236,6 +236,12 @@ def test_a_checkpoint_of_another_swarm_or_model_is_refused_and_names_both(
         assert part in str(caught.value)
 
 
+def test_a_changed_model_is_refused_for_that_change(tmp_path: Path) -> None:
+    store(tmp_path).save(replace(state(1), rates=(0.1, 0.1)))
+    with pytest.raises(StateError, match=r"\(other model: only they share 'scale'\)"):
+        store(tmp_path, Layout(LAYOUT.entries[:2])).load()
+
+
 # --- damage -------------------------------------------------------------------------------------
 
 

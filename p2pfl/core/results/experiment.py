@@ -5,6 +5,9 @@ must not share weights. No count can name them, since devices differ in what the
 So each loop that starts from its own weights draws a key, and nodes that meet merge their keys.
 A node that begins the next experiment remembers those of the last one as *left*, and so knows every
 peer that still has that model.
+
+A node that has lost its state remembers no key. So the model also says with which rows each member
+has trained it, by that member's name.
 """
 
 from __future__ import annotations
@@ -19,10 +22,50 @@ KEYS_MAX = 8
 """The lowest are kept, so that all members keep the same ones."""
 LEFT_MAX = 24
 """The latest are kept."""
+SOURCES_MAX = 32
+"""The lowest are kept."""
+SPLIT_SAMPLE = 32
+UNKNOWN_ROWS = 0
+"""Stands for the rows of a loop that has not given its loader yet."""
 _COUNT_MAX = 2**15 - 1
 _HEAD = struct.Struct("<QhhB")
 """The model's age, `place`, `loaded` or -1, and the number of keys."""
 _KEY = struct.Struct("<I")
+_MARK = struct.Struct("<Q")
+_SOURCE = struct.Struct("<II")
+
+
+@dataclass(frozen=True, slots=True)
+class Rows:
+    """Tells whether a loader has the rows that it had before, in any order.
+
+    Attributes:
+        digest: of all rows.
+        sample: the lowest hashes of single rows.
+    """
+
+    count: int
+    digest: int
+    sample: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Split:
+    """Which of its rows a task holds out.
+
+    Attributes:
+        table: a digest of its training and test rows together.
+        held_out: the lowest hashes of the test rows, at most `SPLIT_SAMPLE`.
+    """
+
+    table: str
+    held_out: tuple[int, ...]
+
+    def tests_on_training_of(self, earlier: Split) -> bool:
+        """Whether it holds out rows of the same table that the earlier one has trained on."""
+        is_whole = len(earlier.held_out) < SPLIT_SAMPLE
+        compared = {one for one in self.held_out if is_whole or one <= earlier.held_out[-1]}
+        return self.table == earlier.table and not compared <= set(earlier.held_out)
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,13 +77,23 @@ class Experiment:
         left: the keys of earlier experiments, which a member has put behind it.
         place: its number among those of one process, from 1; 0 if it may be any. That tells two
             folds apart whose members have never met.
-        loaded: how many arrays of its first weights looked trained; None if only its age counts.
+        loaded, loaded_mark, mark: of its first weights; see `Beginning`. If `loaded` is None, only
+            its age counts.
+        sources: for each loader that has trained it, hashes of the member's name and of the rows.
+        recipe, rows: with which this node has planned its run; they are never sent.
+        split: of this node's task; it is never sent.
     """
 
     keys: tuple[int, ...] = ()
     left: tuple[int, ...] = ()
     place: int = 0
     loaded: int | None = None
+    loaded_mark: int = 0
+    mark: int = 0
+    sources: tuple[tuple[int, int], ...] = ()
+    recipe: tuple[tuple[str, str], ...] = ()
+    rows: Rows | None = None
+    split: Split | None = None
 
     def has_met(self, other: Experiment) -> bool:
         """Whether the members of the two have met."""
@@ -56,11 +109,27 @@ class Experiment:
             return True
         return 0 != self.place != other.place != 0 and not self.has_met(other)
 
+    def with_other_rows(self, other: Experiment) -> set[int]:
+        """Return the names, as `name_key` gives them, that have no rows in common in the two."""
+        ours, theirs = set(self.sources), set(other.sources)
+        names = [{name for name, _ in one} for one in (ours, theirs, ours & theirs)]
+        cut = {max(one)[0] for one in (ours, theirs) if len(one) >= SOURCES_MAX}  # may lack some
+        return (names[0] & names[1]) - names[2] - cut
+
+    def with_sources(self, *sources: tuple[int, int]) -> Experiment:
+        """Return it as it is once these have trained it too."""
+        known = {one for one in (*self.sources, *sources) if one[1] != UNKNOWN_ROWS}
+        return replace(self, sources=tuple(sorted(known)[:SOURCES_MAX]))
+
+    def begun_as(self, other: Experiment) -> Experiment:
+        """Return it as it is once the other one's model has replaced its own."""
+        return replace(self, loaded=other.loaded, loaded_mark=other.loaded_mark)
+
     def merged(self, other: Experiment) -> Experiment:
         """Return it as it is once the members of both have met."""
         keys = tuple(sorted({*self.keys, *other.keys})[:KEYS_MAX])
         left = tuple(dict.fromkeys((*self.left, *other.left)))[:LEFT_MAX]
-        return replace(self, keys=keys, left=left)
+        return replace(self.with_sources(*other.sources), keys=keys, left=left)
 
     def successor(self) -> Experiment:
         """Return the next experiment of the same node, which has no key yet."""
@@ -69,7 +138,12 @@ class Experiment:
 
 def new_key(node: str, incarnation: int) -> int:
     """Return the key of the experiment that begins with this start of a node."""
-    return int.from_bytes(blake2b(f"{node} {incarnation}".encode(), digest_size=_KEY.size).digest())
+    return name_key(f"{node} {incarnation}")
+
+
+def name_key(name: str) -> int:
+    """Return the hash that stands for a name."""
+    return int.from_bytes(blake2b(name.encode(), digest_size=_KEY.size).digest())
 
 
 def pack_experiment(experiment: Experiment, age: int) -> bytes:
@@ -79,8 +153,24 @@ def pack_experiment(experiment: Experiment, age: int) -> bytes:
     return head + b"".join(map(_KEY.pack, (*experiment.keys, *experiment.left)))
 
 
-def unpack_experiment(data: bytes) -> tuple[Experiment, int]:
-    """Parse untrusted bytes of `pack_experiment`.
+def pack_sources(experiment: Experiment) -> bytes:
+    """Serialise what a model was loaded from and trained on; empty if nothing is known of that."""
+    if not (experiment.loaded_mark or experiment.sources):
+        return b""
+    sources = (_SOURCE.pack(*one) for one in experiment.sources)
+    return _MARK.pack(experiment.loaded_mark) + b"".join(sources)
+
+
+def _with_packed_sources(experiment: Experiment, data: bytes) -> Experiment:
+    count, rest = divmod(len(data) - _MARK.size, _SOURCE.size)
+    if rest or not 0 <= count <= SOURCES_MAX + 1:
+        raise WireError(f"sources have {len(data)} bytes, expected up to {SOURCES_MAX + 1} of them")
+    sources = tuple(_SOURCE.iter_unpack(data[_MARK.size :]))
+    return replace(experiment, loaded_mark=_MARK.unpack_from(data)[0], sources=sources)
+
+
+def unpack_experiment(data: bytes, sources: bytes = b"") -> tuple[Experiment, int]:
+    """Parse untrusted bytes of `pack_experiment` and of `pack_sources`.
 
     Raises:
         WireError: they are malformed.
@@ -92,4 +182,5 @@ def unpack_experiment(data: bytes) -> tuple[Experiment, int]:
     if own > min(count, KEYS_MAX):
         raise WireError(f"an experiment has {own} keys, expected at most {min(count, KEYS_MAX)}")
     keys = tuple(key for (key,) in _KEY.iter_unpack(data[_HEAD.size :]))
-    return Experiment(keys[:own], keys[own:], max(place, 0), None if loaded < 0 else loaded), age
+    found = Experiment(keys[:own], keys[own:], max(place, 0), None if loaded < 0 else loaded)
+    return _with_packed_sources(found, sources) if sources else found, age

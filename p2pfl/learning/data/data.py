@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import chunks
 from p2pfl.core.parameters.parameters import joined
+from p2pfl.core.results.experiment import SPLIT_SAMPLE, Split
 from p2pfl.errors import TaskError
 from p2pfl.learning.validation import Arrays, checked_data, describe
 
@@ -216,16 +217,31 @@ def fingerprints(data: Data) -> NDArray[np.uint64]:
 
 def digest_of(data: Data) -> str:
     """A hash of inputs and targets, whatever the order of rows; empty unless in memory."""
+    hashes = sorted_hashes(data)
+    return blake3(hashes.astype("<u8").tobytes()).hexdigest() if hashes.size else ""
+
+
+def sorted_hashes(data: Data) -> NDArray[np.uint64]:
+    """Return those of all rows; none unless the data are in memory."""
     if is_empty(data):
-        return ""
+        return np.empty(0, np.uint64)
     arrays, rows = (data, slice(None)) if isinstance(data, tuple) else data.in_memory()
     if not arrays or any(one.dtype.hasobject for one in arrays):
-        return ""
-    hashes = np.sum([_row_hashes(one, place) for place, one in enumerate(arrays)], axis=0)
-    return blake3(np.sort(hashes[rows]).astype("<u8").tobytes()).hexdigest()
+        return np.empty(0, np.uint64)
+    hashes = np.sum([row_hashes(one, place) for place, one in enumerate(arrays)], axis=0)
+    return np.sort(hashes[rows])
 
 
-def _row_hashes(array: NDArray[Any], place: int) -> NDArray[np.uint64]:
+def split_of(train: Data, test: Data) -> Split | None:
+    """Describe how a table is split; None unless both parts are in memory."""
+    held_out = sorted_hashes(test)
+    if not (held_out.size and (trained := sorted_hashes(train)).size):
+        return None
+    table = blake3(np.sort(np.concatenate([trained, held_out])).astype("<u8").tobytes())
+    return Split(table.hexdigest(8), tuple(np.unique(held_out)[:SPLIT_SAMPLE].tolist()))
+
+
+def row_hashes(array: NDArray[Any], place: int) -> NDArray[np.uint64]:
     """(n,) multilinear hashes; every start pays for them, so there is no call for each row."""
     word = np.dtype("<u1" if array[:1].nbytes % 4 else "<u4")
     words = array[:1].nbytes // word.itemsize

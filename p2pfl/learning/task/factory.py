@@ -18,7 +18,16 @@ import numpy as np
 from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
-from p2pfl.learning.data.data import Data, Schema, as_arrays, count, digest_of, is_empty, subset
+from p2pfl.learning.data.data import (
+    Data,
+    Schema,
+    as_arrays,
+    count,
+    digest_of,
+    is_empty,
+    split_of,
+    subset,
+)
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.numpy_learner import NumpyLearner, NumpyModel
 from p2pfl.learning.seeding import numpy_seeded
@@ -82,6 +91,8 @@ def build_learner(
     learner = parts.learner(train, seed, parts.model, mechanism)
     learner.task_digest = task.digest
     learner.data_digest = digest_of(train)
+    if task.path is not None and shard is None and mechanism is None:
+        learner.split = split_of(train, parts.test)
     is_split = parts.repeats_draws and not is_empty(train)
     if task.path is not None and (is_split or parts.generators.has_drawn):
         from p2pfl.learning.task.held_out import DrawnData

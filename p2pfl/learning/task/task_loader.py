@@ -180,7 +180,10 @@ def _from_names(
 ) -> Task:
     for required in REQUIRED:
         if required not in found:
-            near = difflib.get_close_matches(required, found, n=1)
+            functions = [
+                name for name, one in found.items() if callable(one) and name not in _NAMES
+            ]
+            near = difflib.get_close_matches(required, functions, n=1)
             hint = f", did you mean '{near[0]}'?" if near else f"; define {required}()"
             raise TaskError(f"{title}: has no function '{required}'{hint}")
     given = {key: found[key] for key in _NAMES if key in found}

@@ -19,7 +19,7 @@ from p2pfl.core.results.seal import (
     pack,
     unpacker,
 )
-from p2pfl.core.wire.fields import count_to, flag, many, optional, packed, parsed, raw
+from p2pfl.core.wire.fields import ADDED, count_to, flag, many, optional, packed, parsed, raw
 from p2pfl.core.wire.messages import NOTES_MAX, Age, Count, NodeId, NoteVersion, Real, SignedNote
 from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
@@ -114,6 +114,8 @@ class Note:
         adds: updates are added, not averaged; that must agree too.
         fallback_round: the run is over, and `position` has the model of this round again; else 0.
         can_fall_back, averages_edits: always true; only 0.17 reads them.
+        place: its program's count of experiments, as in `Experiment`.
+        loaded, loaded_mark: of its first weights, as in `Beginning`; 0.18 states none of the three.
     """
 
     node: NodeId
@@ -140,6 +142,9 @@ class Note:
     can_fall_back: Annotated[bool, flag] = True
     fallback_round: Annotated[int, count_to(53)] = 0
     averages_edits: Annotated[bool, flag] = True
+    place: Annotated[Count, ADDED] = 0
+    loaded: Annotated[Count, ADDED] = 0
+    loaded_mark: Annotated[bytes, raw(0, 8), ADDED] = b""
 
     @property
     def version(self) -> int:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
+from p2pfl.core.parameters.initial import SAME_START, are_unrelated
 from p2pfl.core.parameters.settings import Settings, compare
 from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.wire.messages import AGE_MAX
@@ -110,13 +111,24 @@ class Rounds:
             return f"{note.optimizer} in place of {own.optimizer}"
         if note.adds != own.adds:
             return f"add_updates={note.adds}"
+        if are_unrelated(int.from_bytes(own.loaded_mark), int.from_bytes(note.loaded_mark)):
+            return f"unrelated first weights that may be trained: {SAME_START}"
+        is_late = any(a.position.round and not b.plan for a, b in ((own, note), (note, own)))
+        if is_late and 0 != own.place != note.place != 0:
+            return (
+                f"in experiment {note.place} of its program, such as a fold, and this node in "
+                f"experiment {own.place}: join(resume=True) joins a lockstep that has begun"
+            )
         return _difference(own.settings, note.settings)
 
     def gathered(self) -> list[Note]:
         """Those who wait for a run, this member included; first the one whose model all take."""
         here = [note for note in self.others.values() if self.is_here(note)]
         free = [note for note in here if not (note.plan or note.wants or self.objection(note))]
-        return sorted([self.own, *free], key=lambda note: (-note.position.age, note.node))
+        notes = [self.own, *free]
+        # all must find the same order, and 0.18 does not say how trained its weights look
+        is_told = all(note.loaded or note.position.age != 1 for note in notes)
+        return sorted(notes, key=lambda one: (-one.position.age, -one.loaded * is_told, one.node))
 
     def holders(self, plan: Plan | None = None) -> list[Note | None]:
         """The note of each seat; a member that has lost its identity comes back under its name."""

@@ -5,26 +5,36 @@ would have trained on its own test rows.
 
     the checkpoint's run                   the same process           a new process
     has ended                              begins anew                is refused
-    broke off                              resumes, if built alike    resumes
-    has ended partial                      is refused                 resumes
+    broke off by Ctrl-C or a crash         resumes, if alike          resumes, if alike
+    broke off by an exception              likewise, if it had rows   resumes, if alike
+    has ended partial                      is refused                 resumes, if alike
     broke off, and was a later experiment  is refused                 is refused
+
+*Alike* means with the same recipe, and with all the rows that its loader had. A checkpoint has both
+only from a run by epochs or steps, so a gossiping service resumes whatever has changed.
 
 None of this concerns a model that still has the weights of that run: its program trains on.
 """
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import Any
 
-from p2pfl.core.results.experiment import Experiment
+from p2pfl.core.results.experiment import Experiment, Rows
 from p2pfl.errors import StateError
+
+type Recipe = tuple[tuple[str, str], ...]
 
 ENDED = "ended"
 """The note in the last checkpoint of a gossiping loop that has come to its end."""
 
 _SEARCHED = "momentum", "betas", "eps", "weight_decay", "nesterov"
+_LAYERS = "layers"
 _CHOICE = "give join resume=False to begin from the weights in your model, or resume=True to go on"
+_NEW_MODEL = "build a new model and give join resume=False to begin anew, or resume=True to go on"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,21 +42,33 @@ class Earlier:
     """What a process remembers of its last `join` with one state directory.
 
     Attributes:
+        member: the names of the swarm and of the node.
         has_ended: the program has come to the end of that loop, without an exception.
         is_partial: it has, but the result was partial; it may try again, or turn to its next fold.
+        has_failed: it has left that loop in another way than by Ctrl-C, and has the same choice.
+        has_other_rows: it was refused for its rows, when its model had the checkpoint's weights.
         recipe: see `recipe_of`.
     """
 
+    member: tuple[str, str]
     has_ended: bool
-    recipe: str
+    recipe: Recipe
     experiment: Experiment
     is_partial: bool = False
+    has_failed: bool = False
+    has_other_rows: bool = False
 
 
-def recipe_of(model: Any, optimizers: list[Any]) -> str:
+def recipe_of(model: Any, optimizers: list[Any]) -> Recipe:
     """Describe what a search would vary: the layers of a torch module, and its optimizers."""
+    if not optimizers:
+        return ()
     groups = [_settings(group) for one in optimizers for group in one.param_groups]
-    return repr((model, groups)) if optimizers else ""
+    found = {"optimizer": ", ".join(type(one).__name__ for one in optimizers)}
+    for name in ("lr", *_SEARCHED):
+        found[name] = ", ".join(str(group[name]) for group in groups if name in group)
+    layers = re.sub(r" at 0x\w+", "", repr(model))  # an address differs in each process
+    return *found.items(), (_LAYERS, blake2b(layers.encode(), digest_size=8).hexdigest())
 
 
 def _settings(group: dict[str, Any]) -> dict[str, Any]:
@@ -56,11 +78,13 @@ def _settings(group: dict[str, Any]) -> dict[str, Any]:
     return settings | {"lr": group.get("initial_lr", group.get("lr"))}
 
 
-def begins_anew(earlier: Earlier | None, recipe: str, *, has_ended: bool, place: int) -> bool:
+def begins_anew(
+    earlier: Earlier | None, recipe: Recipe, last: Experiment, *, has_ended: bool
+) -> bool:
     """Return whether a new model starts from its own weights, and not from the checkpoint.
 
     Args:
-        has_ended, place: of the checkpoint's run; see `Experiment.place`.
+        last, has_ended: of the checkpoint's run.
 
     Raises:
         StateError: the program may mean either.
@@ -71,16 +95,44 @@ def begins_anew(earlier: Earlier | None, recipe: str, *, has_ended: bool, place:
         raise StateError(
             f"this node has finished a run before, and has its model; {_CHOICE} from that model"
         )
-    if place > 1:
-        raise later_experiment(place)
+    if last.place > 1:
+        raise later_experiment(last.place)
     if earlier is not None and earlier.is_partial:
         raise StateError(f"this program's last run has ended partial; {_CHOICE} with that run")
-    if earlier is not None and earlier.recipe != recipe:
+    if change := _change(earlier.recipe if earlier else last.recipe, recipe):
         raise StateError(
-            "this program's last run has not ended, and had another model or optimizer; "
-            f"{_CHOICE} with that run"
+            f"this node's last run has not ended, and had {change}; {_CHOICE} with that run"
+        )
+    if earlier is not None and earlier.has_failed and last.rows is None:
+        raise StateError(
+            "this program has left its last run before the end, and may now mean another, such as "
+            f"the next fold; {_CHOICE} with that run"
         )
     return False
+
+
+def _change(before: Recipe, recipe: Recipe) -> str:
+    """Name the first thing that was different before; empty if none is known."""
+    now = dict(recipe)
+    for name, was in before:
+        if now.get(name, was) != was:
+            was, given = was or "unset", now[name] or "unset"
+            return "other layers" if name == _LAYERS else f"{name} {was}, which is now {given}"
+    return ""
+
+
+def other_rows(before: Rows, now: Rows | None) -> StateError:
+    """Return the refusal to continue a run on a loader that lacks some of its rows."""
+    seen = f"not all among these {now.count:,}" if now else "not known to be among these"
+    return StateError(
+        f"this node's last run has not ended, and its {before.count:,} rows are {seen}, as in "
+        f"another fold; {_NEW_MODEL} with that run"
+    )
+
+
+def spoilt_model() -> StateError:
+    """Return the refusal of a model into which a join has loaded the run of other rows."""
+    return StateError(f"the last join has put its checkpoint into this model; {_NEW_MODEL}")
 
 
 def later_experiment(place: int) -> StateError:

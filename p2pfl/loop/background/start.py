@@ -18,8 +18,8 @@ import numpy as np
 
 from p2pfl.core.generations import age_of, generation_of, leading_steps, steps_of
 from p2pfl.core.parameters import Layout, Vector, squared
-from p2pfl.core.parameters.initial import UNRELATED, trained_arrays
-from p2pfl.core.results.experiment import Experiment
+from p2pfl.core.parameters.initial import UNRELATED, Beginning, are_unrelated, beginning_of
+from p2pfl.core.results.experiment import LEFT_MAX, Experiment, Rows
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
@@ -29,8 +29,10 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.sequel import (
     ENDED,
     Earlier,
+    Recipe,
     begins_anew,
     later_experiment,
+    spoilt_model,
     unrelated_weights,
 )
 from p2pfl.loop.watching.accountant import ACCOUNTANT
@@ -68,28 +70,33 @@ class LoopStart:
 
     Args:
         earlier: the last join of this process with the same state directory.
+        left: the keys of the experiments that it has ended in other state directories.
         resume, age, next_run: as for `join`.
         recipe: see `recipe_of`.
         has_stepped: the weights come from the first call of `Swarm.mix`, so they are never loaded.
 
     Attributes:
         is_unfinished: the start is from a checkpoint whose run has not ended.
+        assumed_rows: those of a run that it resumes unasked, which the loader must still have.
     """
 
     def __init__(
         self,
         learner: LoopLearner,
         earlier: Earlier | None = None,
+        left: tuple[int, ...] = (),
         *,
         resume: bool | None = None,
         age: int = 0,
         next_run: bool | None = None,
-        recipe: str = "",
+        recipe: Recipe = (),
         has_stepped: bool = False,
     ) -> None:
         self.recipe = recipe
         self.is_unfinished = False
+        self.assumed_rows: Rows | None = None
         self._learner = learner
+        self._left = left
         self._earlier = earlier
         self._resume = resume
         self._age = age
@@ -143,7 +150,11 @@ class LoopStart:
                 if name.startswith((OF_EPOCHS, ACCOUNTANT))
             }
         is_first = digest in known and _sample(own).tolist() == first
-        is_untrained = not trained_arrays(layout, own)
+        began = beginning_of(layout, own)
+        is_untrained = not began.loaded
+        is_spoilt = self._earlier is not None and self._earlier.has_other_rows
+        if is_spoilt and saved is not None and not self._resume and _as_held(own, saved):
+            raise spoilt_model()
         if saved is not None and _BEGAN in saved.learner:
             self._run_began_from = unpack_json(saved.learner[_BEGAN])
             self._note_origin(self._run_began_from)
@@ -163,15 +174,17 @@ class LoopStart:
             is_new = digest in known or self._has_stepped
             is_loaded = not is_new and self._has_trained_on(own, first, saved)
             is_anew = not is_loaded and self._begins_anew(saved, models)
+            if not (is_anew or is_loaded) and saved.age and self._next_run is None:
+                self.assumed_rows = _experiment_of(saved).rows
             if not is_anew and (is_new or is_untrained):
                 return saved
-            if not is_anew and (why := self._why_not_own(own, saved, models, is_loaded=is_loaded)):
+            if not is_anew and (why := self._why_not_own(own, began, saved, models, is_loaded)):
                 log.warning("%s", why)
                 return saved
         if is_anew:
             self._resume = False
             self._learner.starts_anew = self._learner.is_next_fold = True
-        self._learner.experiment = self._own_experiment(own, saved, models, is_anew=is_anew)
+        self._learner.experiment = self._own_experiment(began, saved, models, is_anew=is_anew)
         is_first |= is_anew
         self._checkpoint_age = 0
         if saved is None or is_first or not are_related(layout, own, saved.weights):
@@ -221,8 +234,8 @@ class LoopStart:
             return False
         if not saved.age:
             return self._earlier is not None and self._earlier.has_ended
-        has_ended, place = _has_ended(saved, models), _experiment_of(saved).place
-        return begins_anew(self._earlier, self.recipe, has_ended=has_ended, place=place)
+        last, has_ended = _experiment_of(saved), _has_ended(saved, models)
+        return begins_anew(self._earlier, self.recipe, last, has_ended=has_ended)
 
     def _continued(self, saved: Checkpoint) -> Experiment:
         """Return the experiment of a start from the checkpoint.
@@ -230,28 +243,35 @@ class LoopStart:
         A program that asks to go on does so with whichever members do the same.
         """
         experiment = _experiment_of(saved)
+        if not saved.age:  # no rows have trained it
+            experiment = replace(experiment, sources=())
         return replace(experiment, left=(), place=0) if self._resume else experiment
 
     def _own_experiment(
-        self, own: Vector, saved: Checkpoint | None, models: KeptModels, *, is_anew: bool
+        self, began: Beginning, saved: Checkpoint | None, models: KeptModels, *, is_anew: bool
     ) -> Experiment:
         """Return the experiment of a start from the program's weights."""
         earlier = self._earlier
         last = earlier.experiment if earlier else _experiment_of(saved)
+        if self._age == 1 and not is_anew:  # they are to give way, as new ones do
+            return Experiment(last.keys, loaded=0, mark=began.loaded_mark or began.mark)
         if self._age and not is_anew:
-            return Experiment(last.keys)
+            return Experiment(last.keys, sources=last.sources)
         if saved is not None and saved.age and self._resume is not False:
             return last  # the program has loaded weights of that training
-        loaded = trained_arrays(self._learner.layout, own)
+        if self._resume:
+            return Experiment(**began._asdict())
+        place = 1
         if earlier is not None and (earlier.has_ended or self._resume is False):
-            return replace(last.successor(), place=max(last.place, 1) + 1, loaded=loaded)
-        if saved is not None and (last.place > 1 or _has_ended(saved, models)):
+            last, place = last.successor(), max(last.place, 1) + 1
+        elif saved is not None and (last.place > 1 or _has_ended(saved, models)):
             last = last.successor()
         # after a crash, the others may well go on with the run that this node was in
-        return Experiment(left=last.left, place=1, loaded=loaded)
+        left = (*last.left, *self._left)[:LEFT_MAX]
+        return Experiment(left=left, place=place, **began._asdict())
 
     def _why_not_own(
-        self, own: Vector, saved: Checkpoint, models: KeptModels, *, is_loaded: bool
+        self, own: Vector, began: Beginning, saved: Checkpoint, models: KeptModels, is_loaded: bool
     ) -> str:
         """Return a warning if weights that look trained are not to replace the checkpoint.
 
@@ -263,11 +283,13 @@ class LoopStart:
         is_private = self._learner.budget is not None
         if not is_loaded:
             # a new head on a backbone looks as trained at each start
-            at_first = _experiment_of(saved).loaded
-            is_more_trained = at_first is not None and trained_arrays(layout, own) > at_first
-            if is_more_trained and not (steps or is_private):
+            last = _experiment_of(saved)
+            is_other = are_unrelated(began.loaded_mark, last.loaded_mark)
+            is_more_trained = last.loaded is not None and began.loaded > last.loaded
+            if (is_other or is_more_trained) and not (steps or is_private):
                 return ""
-            if is_more_trained and not are_related(layout, own, saved.weights):
+            related = _related_matrices(layout, own, saved.weights)
+            if (is_other and not any(related)) or (is_more_trained and not all(related)):
                 raise unrelated_weights(steps)
         if not is_loaded or is_private:  # nothing is known of how loaded weights were trained
             return (
@@ -302,17 +324,21 @@ class LoopStart:
             raise later_experiment(last)
         start = self._lockstep_start(saved, models, is_kept=is_kept)
         own = Experiment(place=last + 1 if self._earlier else 1)
+        if self._resume or self._age:  # it goes on with whichever fold the others are in
+            own = Experiment()
         return replace(start, provenance=start.provenance.with_node_state(experiment=own))
 
     def _lockstep_start(
         self, saved: Checkpoint | None, models: KeptModels, *, is_kept: bool
     ) -> Checkpoint:
         if saved is not None and self._resume:
+            if saved.age and not is_kept:  # a peer's model may replace it
+                _keep(models, saved, is_only_copy=True)
             self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
             return saved
         own = self._learner.initial()
         # all take the oldest model, so loaded weights must not tie with new ones
-        age = self._age or min(trained_arrays(self._learner.layout, own), 1)
+        age = self._age or min(beginning_of(self._learner.layout, own).loaded, 1)
         provenance = Provenance(models.now(), age, clock_at=models.today())
         start = Checkpoint(own, None, None, age, 0, 0, provenance=provenance)
         if not self._age:  # else a trainer resumes, and does not tell where its steps began
@@ -505,10 +531,14 @@ def _keep(models: KeptModels, model: Checkpoint, *, is_only_copy: bool = False) 
 
 def are_related(layout: Layout, ours: Vector, theirs: Vector) -> bool:
     """Whether two models stem from one training: no matrix of them was drawn independently."""
+    return all(_related_matrices(layout, ours, theirs))
+
+
+def _related_matrices(layout: Layout, ours: Vector, theirs: Vector) -> list[bool]:
     pairs = zip(layout.views(ours).values(), layout.views(theirs).values(), strict=True)
     matrices = [(a.ravel(), b.ravel()) for a, b in pairs if a.ndim > 1] or [(ours, theirs)]
-    return all(
+    return [
         float(a @ b) > _RELATED_COSINE * math.sqrt(squared(a) * squared(b))
         for a, b in matrices
         if a.any() or b.any()
-    )
+    ]

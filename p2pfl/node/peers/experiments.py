@@ -2,16 +2,17 @@
 
     the peer                                              the two nodes
     is in another experiment (`core/results/experiment`)  do not mix
+    has a model that this name has trained on other rows  do not mix
+    began from other weights that may be trained too      do not mix, and the newer loop stops
     began from new weights, and has taken few steps       take the loaded ones, whose age is raised
     began from new weights, and has taken many            do not mix, and a loop that loaded stops
 
 A member without data follows the trainers. Once none of its experiment is left, it gives its model
 up for that of another. In a run by epochs it holds no model of its own, and serves any experiment.
 
-The extension `experiment` rides on all packets, but on the updates of such a run only until both
-ends agree. A swarm of tasks that load no weights sends none. A release up to 0.17 sends none
-either, so each of its starts counts as an experiment that began from new weights. But where this
-node begins its next fold unasked, the same script on that release continues the last one.
+The extensions `experiment` and `sources` ride on all packets, but on the updates of such a run only
+until both ends agree. A swarm of tasks that load no weights sends none. Nor does a release up to
+0.17, which therefore mixes with no later fold, and with no loaded weights.
 """
 
 from __future__ import annotations
@@ -27,36 +28,60 @@ from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import age_of, generation_of, is_behind, leading_steps, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.initial import trained_arrays
-from p2pfl.core.results.experiment import Experiment, new_key, pack_experiment, unpack_experiment
+from p2pfl.core.parameters.initial import SAME_START, are_unrelated, beginning_of
+from p2pfl.core.results.experiment import (
+    UNKNOWN_ROWS,
+    Experiment,
+    Rows,
+    name_key,
+    new_key,
+    pack_experiment,
+    pack_sources,
+    unpack_experiment,
+)
 from p2pfl.core.results.provenance import SETTLING_STEPS
 from p2pfl.core.wire.capabilities import COMMON_END, Capability
-from p2pfl.core.wire.messages import Body, Packet, SharedUpdates, ShareUpdates
-from p2pfl.errors import WireError
+from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet, SharedUpdates, ShareUpdates
+from p2pfl.errors import StateError, WireError
 from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Checkpoint, Clock, Learner
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
-_EXTENSION = "experiment"
+_EXTENSION, _SOURCES_EXTENSION = "experiment", "sources"
 _NEWCOMER_AGE = 0.1
 """A model with less than this share of another's age is replaced, and not averaged."""
 _RAISES_MAX = 3
 """A fast peer may outgrow the raised age before it has heard of it."""
 _PASSING_S = 3.0
 """Members change to their next fold at slightly different times, which needs no warning."""
+_FIRST_STEPS = 100
+"""A model with no more steps is a newcomer's, whatever the peer's has."""
+_JOIN_IT = "start the one that came later with join(resume=True)"
 
 
 def first_experiment(
     learner: Learner, saved: Checkpoint, node: str, incarnation: int, *, is_resumed: bool
 ) -> Experiment:
-    """Return the experiment in which a node starts."""
+    """Return the experiment in which a node starts.
+
+    Raises:
+        StateError: a task tests on rows that its checkpoint has trained on.
+    """
     if (chosen := learner.experiment) is not None:
         return replace(chosen, keys=chosen.keys or (new_key(node, incarnation),))
+    split = learner.split
     if learner.task_digest and learner.has_data and not is_resumed:
-        return Experiment(loaded=trained_arrays(learner.layout, saved.weights))
-    return saved.provenance.node_state.experiment or Experiment()
+        first = beginning_of(learner.layout, saved.weights)
+        return Experiment(loaded=first.loaded, loaded_mark=first.loaded_mark, split=split)
+    last = saved.provenance.node_state.experiment or Experiment()
+    if split and last.split and steps_of(saved.age) > 1 and split.tests_on_training_of(last.split):
+        raise StateError(
+            "the checkpoint has trained on rows that the task now holds out, as in another fold; "
+            "undo that change, or give each fold its own --swarm and --state-dir"
+        )
+    return replace(last, split=split)
 
 
 @dataclass(slots=True)
@@ -64,8 +89,8 @@ class _Peer:
     """What one start of a peer has stated.
 
     Attributes:
-        is_first: it is the first start of that peer which this node has met.
         experiment, age: of its model; None until it has stated them.
+        sources: as last stated; exchanges leave them out once the two have met, to save bytes.
         is_in_run: it trains by epochs or in lockstep.
         raises: how often this node has raised its age above the peer's.
         apart_since: None while the two mix.
@@ -73,9 +98,9 @@ class _Peer:
 
     incarnation: int
     name: str
-    is_first: bool
     experiment: Experiment | None = None
     age: int = 0
+    sources: bytes = b""
     states_none: bool = False
     has_data: bool = True
     is_in_run: bool = False
@@ -90,11 +115,13 @@ class Experiments:
 
     Attributes:
         own: belongs into every checkpoint.
+        name: the node's.
         limit: how many peers are remembered.
         refusal: why a loop must stop, with the choice that its program has; else empty.
     """
 
     own: Experiment
+    name: str
     learner: Learner
     state: GossipState
     table: PeerTable
@@ -106,14 +133,47 @@ class Experiments:
     def __post_init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
         self._is_in_run = self._waits_for_members = False
+        is_new = bool(self.own.place) and not self.own.sources and not self.state.age
+        self._steps_without_rows = self.state.own_steps if is_new and self.learner.is_loop else -1
         self.state.before_replacement.append(self._before_replacement)
 
     def on_run(self, members: int) -> None:
         """Take note of a run by epochs. Members that wait for each other stay in step."""
         self._is_in_run, self._waits_for_members = True, members > 1
 
+    def on_plan(
+        self, recipe: tuple[tuple[str, str], ...], rows: Rows | None, *, tells: bool
+    ) -> None:
+        """Take note of what a loop trains with in its run.
+
+        Args:
+            tells: peers may learn a hash of the rows.
+        """
+        own, name = replace(self.own, recipe=recipe, rows=rows), name_key(self.name)
+        # a program that asks to go on takes the model, whatever rows it had before
+        if rows and tells and (own.place or any(one == name for one, _ in own.sources)):
+            own = own.with_sources((name, name_key(f"{name} {rows.digest}")))
+        self.own, self._steps_without_rows = own, -1
+
     def _stated(self) -> Experiment:
-        return replace(self.own, place=0) if self._waits_for_members else self.own
+        """A new loop may yet give a loader, and must take no model of other rows until then."""
+        if self.state.own_steps != self._steps_without_rows:
+            return self.own
+        return replace(self.own, sources=(*self.own.sources, (name_key(self.name), UNKNOWN_ROWS)))
+
+    def _is_other(self, peer: _Peer) -> bool:
+        """Whether a peer is in another experiment; those that wait for each other are in step."""
+        own = self.own
+        if self._waits_for_members and not (self.state.age or peer.age):
+            own = replace(own, place=0)
+        return peer.experiment is not None and own.is_other(peer.experiment)
+
+    def _with_other_rows(self, peer: _Peer) -> set[int]:
+        """Return the names that have trained one of the two models, but on other rows."""
+        if not (peer.experiment and peer.experiment.sources and (self.state.age or peer.age)):
+            return set()
+        namesakes = {name_key(self.name)} if peer.name == printable(self.name) else set()
+        return self._stated().with_other_rows(peer.experiment) - namesakes
 
     # --- packets ----------------------------------------------------------------------------------
 
@@ -128,13 +188,18 @@ class Experiments:
             is_agreed = theirs and own.has_met(theirs) and not self._is_contested(known)
             if is_agreed or not (known.has_data and self.learner.has_data):
                 return {}
-        return {_EXTENSION: pack_experiment(self._stated(), self.state.age)}
+        stated = self._stated()
+        found = {_EXTENSION: pack_experiment(stated, self.state.age)}
+        is_known = isinstance(body, Exchange | Flow) and theirs and own.has_met(theirs)
+        if (not is_known or self.differs(peer)) and (data := pack_sources(stated)):
+            found[_SOURCES_EXTENSION] = data
+        return found
 
     def on_packet(self, packet: Packet) -> None:
         """Read a packet, before it is decided whether its weights may be used."""
         peer = self._peers.get(packet.sender)
         if peer is None or peer.incarnation != packet.incarnation:
-            peer = _Peer(packet.incarnation, printable(packet.name), is_first=peer is None)
+            peer = _Peer(packet.incarnation, printable(packet.name))
             put_bounded(self._peers, packet.sender, peer, self.limit, self.table.kept)
         peer.states_none = not packet.capabilities & Capability.EXPERIMENTS.value
         data = packet.extensions.get(_EXTENSION)
@@ -142,54 +207,51 @@ class Experiments:
             return
         peer.has_data = not packet.capabilities & Capability.NO_DATA.value
         peer.is_in_run = peer.has_data and bool(packet.capabilities & COMMON_END.value)
-        if peer.states_none:
-            self._assume(packet, peer)
-        elif data is not None:
+        if data is not None:
+            unchanged = peer.sources if isinstance(packet.body, Exchange | Flow) else b""
+            sources = packet.extensions.get(_SOURCES_EXTENSION, unchanged)
             try:
-                peer.experiment, peer.age = unpack_experiment(data)
+                peer.experiment, peer.age = unpack_experiment(data, sources)
             except WireError as error:
                 self.recorder.counters.count_peer_fault(packet.sender, str(error))
                 return
+            peer.sources = sources
             self._follow(packet.sender, peer, peer.experiment)
         self._tell_if_apart(packet, peer)
 
-    def _assume(self, packet: Packet, peer: _Peer) -> None:
-        """Stand in for the statement of an earlier release; a command that only asks needs none."""
-        if not (self.own.keys and self.table.is_member(packet.sender)) and not packet.own_steps:
-            return
-        peer.age = max(peer.age, getattr(packet.body, "age", 0) or packet.own_steps)
-        # with many steps, or with those of this node, it may as well have loaded the same weights
-        is_new = peer.experiment is None or peer.experiment.loaded == 0
-        is_new &= not (peer.is_in_run or self._is_in_run) and peer.age <= SETTLING_STEPS
-        key = new_key(packet.sender, packet.incarnation)
-        # while this node ends a run, a peer that has restarted may have begun the next one
-        keys = (key,) if self.own.keys and (peer.is_first or not self._is_in_run) else ()
-        peer.experiment = Experiment(keys, loaded=0 if is_new and self.own.loaded else None)
-        if not self._continues_last_fold(peer):
-            self._follow(packet.sender, peer, peer.experiment)
-
-    def _continues_last_fold(self, peer: _Peer) -> bool:
-        return peer.states_none and peer.has_data and self.learner.is_next_fold
-
     def _follow(self, node: str, peer: _Peer, theirs: Experiment) -> None:
         is_host = not self.learner.has_data
-        if self._stated().is_other(theirs):
+        if self._is_other(peer):
             if not (is_host and peer.has_data) or self.own.has_left(theirs) or self._is_used(node):
                 return
             self._give_up_model(peer)
         if (is_host and not self.state.age) or not (peer.has_data or peer.age):
             return  # it is not known yet whose model that member will hold
+        if self._with_other_rows(peer):
+            return
+        if self._has_loaded_other(peer):
+            what = f"your model and that of {peer.name} began from unrelated weights"
+            self.refuse(f"{what}, which may both be trained", peer.age)
+            return
         self._merge(theirs)
         if not self._is_contested(peer):
             return
         if self._leads(peer):
             self._outrank(peer)
         elif self._takes_first_model_of(peer):
-            self.own = replace(self.own, loaded=theirs.loaded)
+            self.own = self.own.begun_as(theirs)
+
+    def refuse(self, seen: str, peers_age: int = 0) -> None:
+        """Stop a loop whose model excludes a peer's, unless it has been here far longer."""
+        steps = steps_of(self.state.age)
+        if self.learner.is_loop and steps <= max(2 * steps_of(peers_age), _FIRST_STEPS):
+            self.refusal = f"{seen}; {SAME_START}, and start again with join(resume=False)"
 
     def _merge(self, theirs: Experiment) -> None:
         if self.state.robust is not None:  # a liar must not part this node from the others
-            theirs = replace(theirs, left=())
+            theirs = replace(theirs, left=(), sources=())
+        if not self.learner.has_data:  # it would pass them on to the next fold
+            theirs = replace(theirs, sources=())
         self.own = self.own.merged(theirs)
 
     def _before_replacement(self, age: int, cause: Cause) -> None:
@@ -200,14 +262,20 @@ class Experiments:
             if peer.experiment and peer.age and not self.differs(node)
         ]
         if cause.is_peers_model and offers:
-            _, node, theirs = min(offers)
+            _, _, theirs = min(offers)
             self._merge(theirs)
-            if not self._peers[node].states_none:
-                self.own = replace(self.own, loaded=theirs.loaded)
+            self.own = self.own.begun_as(theirs)
             if not self.learner.has_data:
                 self.own = replace(self.own, place=theirs.place)
 
     # --- loaded weights ---------------------------------------------------------------------------
+
+    def _has_loaded_other(self, peer: _Peer) -> bool:
+        """Whether the two models began from unrelated weights, and neither from new ones."""
+        theirs = peer.experiment.loaded_mark if peer.experiment else 0
+        if not are_unrelated(self.own.loaded_mark, theirs) or self.state.robust is not None:
+            return False
+        return generation_of(self.state.age) == generation_of(peer.age)  # or a restore decides
 
     def _is_contested(self, peer: _Peer) -> bool:
         """Whether one of the two models began from weights that look more trained."""
@@ -287,11 +355,13 @@ class Experiments:
             self._is_in_run and not peer.has_data
         ):
             return False
-        if self._continues_last_fold(peer):
-            return True
+        if peer.states_none and not self.table.is_member(node):  # a command may fetch any model
+            return False
         if peer.experiment is None:  # it answers this node's next packet with its statement
-            return not peer.states_none and bool(own.left or own.loaded or own.place > 1)
-        return self._stated().is_other(peer.experiment) or self._would_spoil(peer)
+            return bool(own.left or own.loaded or own.place > 1)
+        if self._is_other(peer) or self._with_other_rows(peer):
+            return True
+        return self._has_loaded_other(peer) or self._would_spoil(peer)
 
     def agreeing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these peers without those that differ."""
@@ -306,7 +376,7 @@ class Experiments:
 
     def _tell_if_apart(self, packet: Packet, peer: _Peer) -> None:
         now = self.clock()
-        if peer.experiment is None or not self.differs(packet.sender):
+        if not ((peer.experiment or peer.states_none) and self.differs(packet.sender)):
             peer.apart_since = None
         elif peer.apart_since is None:
             peer.apart_since = now
@@ -316,23 +386,29 @@ class Experiments:
             self.recorder.notice("incompatible", self._sentence(peer), packet.address)
 
     def _sentence(self, peer: _Peer) -> str:
-        own, theirs = self._stated(), peer.experiment or Experiment()
-        if self._continues_last_fold(peer):
-            why = (
-                "this node has begun a new model, such as the next fold, where p2pfl 0.17 goes on "
-                "from the last one. Upgrade it, or give join resume=False at all members"
-            )
+        own, theirs = self.own, peer.experiment or Experiment()
+        if peer.states_none:
+            why = "its release does not say what its model began from. Upgrade it"
         elif own.has_left(theirs) or theirs.has_left(own):
             where = "still in an earlier" if own.has_left(theirs) else "in a later"
             why = (
                 f"it is {where} experiment, such as another fold. If they are meant to be one, "
                 "give all loops resume=False to begin anew, or resume=True to go on"
             )
-        elif own.is_other(theirs):
+        elif self._is_other(peer):
             why = (
                 f"it is in experiment {theirs.place} of its program, such as a fold, and this node "
-                f"in experiment {own.place}. With swarm.epochs(wait_for=) the members keep in step"
+                f"in experiment {own.place}. If they are meant to be one, {_JOIN_IT}"
             )
+        elif names := self._with_other_rows(peer):
+            known = (self.name, *(one.name for one in self._peers.values()))
+            who = next((name for name in known if name_key(name) in names), "a member")
+            why = (
+                f"{who} has other rows in one model than in the other, as in another fold. If they "
+                f"are meant to be one, {_JOIN_IT}"
+            )
+        elif self._has_loaded_other(peer):
+            why = f"both began from unrelated weights that may be trained; {SAME_START}"
         else:
             loaded, new = ("this node", "that one") if self._leads(peer) else ("it", "this node")
             why = (

@@ -5,8 +5,9 @@ nothing. So a loop that begins from new weights states their *mark*, and nodes w
 do not mix. One of the two gives way: it takes the other's mark, and keeps an age of 0 until it has
 copied a model like any newcomer. A member without data takes the first mark that it hears of.
 
-A model that has trained for a while never gives way, and two such models are averaged. Marks are
-not stored. A node without one, such as a task, a restarted loop or p2pfl 0.17, mixes with all.
+A model that has trained for a while, or in an earlier start, is *settled*, and does not give way.
+Two such models stay apart, and the newer loop stops. A node without a mark, such as a task, whose
+draw the swarm's name seeds, mixes with all.
 """
 
 from __future__ import annotations
@@ -14,18 +15,19 @@ from __future__ import annotations
 import logging
 import struct
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import NamedTuple
 
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.replica import Cause
-from p2pfl.core.generations import generation_of
+from p2pfl.core.generations import generation_of, is_behind, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.initial import are_unrelated, mark_of
-from p2pfl.core.results.experiment import Experiment
+from p2pfl.core.parameters.initial import SAME_START, are_unrelated
 from p2pfl.core.results.provenance import SETTLING_STEPS
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet
+from p2pfl.node.peers.experiments import Experiments
 from p2pfl.ports import Clock, Learner
 from p2pfl.support.text import printable
 
@@ -35,9 +37,13 @@ _EXTENSION = "first"
 _FORMAT = struct.Struct("<QQ?")
 _SETTLING_S = 60.0
 """A loop with fast steps takes `SETTLING_STEPS` before it has found its peers."""
+_LONGEST_S = 600.0
+"""However slow its steps are, a loop loses no more training by giving way."""
 _OLDER, _FAR_OLDER = 2.0, 2.5
 """Between these ratios of age, either node gives way. Each sees the other's age late, so with one
 ratio both might wait for the other."""
+_NEWCOMER_AGE = 0.1
+"""A model with less than this share of another's age is replaced, and not averaged."""
 
 
 class _Stated(NamedTuple):
@@ -52,15 +58,24 @@ class _Stated(NamedTuple):
         if self.is_settled or not other.age:
             return False
         if other.is_settled or other.age > _OLDER * self.age:
-            return True
+            return not other.catches_up_with(self)
         return other.mark < self.mark and self.age <= _FAR_OLDER * other.age
+
+    def catches_up_with(self, other: _Stated) -> bool:
+        """Whether this model takes the other's without giving way."""
+        return self.is_settled and is_behind(self.age, other.age, _NEWCOMER_AGE)
+
+    def is_apart_from(self, other: _Stated) -> bool:
+        """Whether an exchange might average unrelated models."""
+        is_replaced = self.catches_up_with(other) or other.catches_up_with(self)
+        return are_unrelated(self.mark, other.mark) and not is_replaced
 
 
 class FirstWeights:
     """The `Rider` that states a node's mark, and heeds those of its peers.
 
     Args:
-        experiment: in which the node starts.
+        experiments: has the own mark, and so puts it into checkpoints.
         limit: how many peers are remembered.
 
     Attributes:
@@ -72,7 +87,7 @@ class FirstWeights:
     def __init__(
         self,
         learner: Learner,
-        experiment: Experiment,
+        experiments: Experiments,
         state: GossipState,
         table: PeerTable,
         clock: Clock,
@@ -85,18 +100,20 @@ class FirstWeights:
         self._state, self._table, self._clock, self._limit = state, table, clock, limit
         # in robust mode nobody takes one member's word, and some staleness rules never catch up
         self._is_used = state.robust is None and state.staleness.catch_up_ratio > 0
-        is_drawn = learner.is_loop and not state.age and experiment.loaded == 0
-        self._own = mark_of(learner.layout, state.x) if is_drawn and self._is_used else None
+        self._experiments = experiments
+        self._is_resumed = state.age > 1  # with `age=1`, a program asks for the swarm's model
+        self._told: dict[str, None] = {}
         self._wanted: int | None = None
         self._age_less_own_steps = 0  # of the own model, while its age is held at 0
         self._has_data = learner.has_data
-        self._settled_at = clock() + _SETTLING_S
+        self._began_at = clock()
         self._peers: dict[str, _Stated] = {}
         state.before_replacement.append(self._before_replacement)
 
     def end(self) -> None:
         """State nothing from now on, since a run by epochs chooses its first weights itself."""
-        self._is_used, self._own = False, None
+        self._is_used = False
+        self._take_mark(0)
         self._keep_own()
 
     def before_last_checkpoint(self) -> None:
@@ -132,6 +149,8 @@ class FirstWeights:
             gives_way = bool(theirs.age) and not (self._has_data or self._state.age)
         else:
             gives_way = are_unrelated(own.mark, theirs.mark) and own.gives_way_to(theirs)
+            if own.is_settled and theirs.is_settled and own.is_apart_from(theirs):
+                self._stay_apart(packet, theirs)
         if not (gives_way and self.may_fetch(packet.sender)):
             return
         if self._has_data:
@@ -139,16 +158,30 @@ class FirstWeights:
             log.info("the members' first weights differ, so this one takes the model of %s", name)
         self._wait_for(theirs.mark)
 
+    def _stay_apart(self, packet: Packet, theirs: _Stated) -> None:
+        if not self.may_fetch(packet.sender):
+            return
+        seen = (
+            f"this node's model has {steps_of(self._state.age):,} steps and that of "
+            f"{printable(packet.name)} {theirs.age:,}, but from unrelated first weights"
+        )
+        self._experiments.refuse(seen, theirs.age)
+        if not self._experiments.refusal and packet.sender not in self._told:
+            put_bounded(self._told, packet.sender, None, self._limit)
+            log.warning("%s, so the two do not mix; %s", seen, SAME_START)
+
     def differs(self, node: str) -> bool:
         """Whether no weights may go to a member or come from it, until one of the two gives way."""
         theirs = self._peers.get(node)
         if theirs is None or (own := self._stated()) is None:
             return False
-        return are_unrelated(own.mark, theirs.mark) and not (own.is_settled and theirs.is_settled)
+        return own.is_apart_from(theirs)
 
     def tick(self, sources: Callable[[], Iterable[str]]) -> None:
         """Have the wanted model fetched, or keep the own one if none of these peers has that."""
         if self._wanted is None:
+            if not self._state.age:
+                self._began_at = self._clock()
             return
         stated = ((self._peers.get(node), node) for node in sources())
         offers = [(one.age, node) for one, node in stated if one and one.age]
@@ -160,10 +193,15 @@ class FirstWeights:
             self.on_wanted()
 
     def _stated(self) -> _Stated | None:
-        mark, age = self._own if self._wanted is None else self._wanted, self._state.age
-        if mark is None or generation_of(age):  # a restore decides for all
+        mark, age = self._wanted or self._experiments.own.mark, self._state.age
+        if not (mark and self._is_used) or generation_of(age):  # a restore decides for all
             return None
-        return _Stated(mark, age, age > SETTLING_STEPS and self._clock() > self._settled_at)
+        trained_s = self._clock() - self._began_at if age else 0.0
+        has_settled = trained_s > (_SETTLING_S if age > SETTLING_STEPS else _LONGEST_S)
+        return _Stated(mark, age, has_settled or self._is_resumed)
+
+    def _take_mark(self, mark: int) -> None:
+        self._experiments.own = replace(self._experiments.own, mark=mark)
 
     def _wait_for(self, mark: int) -> None:
         state = self._state
@@ -185,7 +223,13 @@ class FirstWeights:
         if cause is Cause.ROLLBACK:
             return
         if cause.is_peers_model and self._wanted is not None:
-            self._own = self._wanted
-        elif not cause.is_peers_model or all(map(self.differs, self._peers)):
-            self._own = None  # the new model is from a node without a mark
+            self._take_mark(self._wanted)
+        elif not cause.is_peers_model:
+            self._take_mark(0)
+            self._is_resumed = False
+        elif self._experiments.own.mark:
+            # without a peer that has stated about this age, the model is from one without a mark
+            stated = (one for node, one in self._peers.items() if not self.differs(node))
+            near = [(abs(one.age - age), one.mark) for one in stated if age <= _OLDER * one.age]
+            self._take_mark(min(near, default=(0, 0))[1])
         self._wanted, self._state.is_giving_way = None, False

@@ -14,7 +14,7 @@ import numpy as np
 from p2pfl.config import StopConfig
 from p2pfl.core.generations import generation_of
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.initial import trained_arrays
+from p2pfl.core.parameters.initial import beginning_of
 from p2pfl.core.plan import Plan, check_size
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.seal import Seal, model_digest
@@ -121,6 +121,6 @@ def first_replica(node: Components, weights: Vector, saved: Saved, ended: Seal |
     parts = node.layout.size - node.layout.trained_size, frozenset(matrices_of(node.layout))
     if history.origin and model == saved.model:
         return Replica(history, weights, np.frombuffer(saved.carry, "<f4"), *parts)
-    history = history._replace(loaded=trained_arrays(node.layout, weights))
+    history = history._replace(loaded=beginning_of(node.layout, weights).loaded)
     facts = model, generation_of(history.age), history.attempt, sorted(history.entries)
     return Replica(history._replace(origin=digest_of(pack(facts))), weights, None, *parts)

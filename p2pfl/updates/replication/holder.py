@@ -15,6 +15,7 @@ import numpy as np
 
 from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters import CHUNK, Vector, chunks, squared
+from p2pfl.core.parameters.initial import UNRELATED, are_unrelated, beginning_of
 from p2pfl.core.wire.messages import ShareUpdates
 from p2pfl.errors import WireError
 from p2pfl.node.components import Components
@@ -46,6 +47,7 @@ class Holder:
     Attributes:
         gossip: decides what to send and to fetch; its `replica` has the common model.
         on_change: is called when the model, the roster or a download has changed.
+        before_unrelated: is called with the weights that a snapshot far from them will overwrite.
     """
 
     def __init__(self, node: Components, replica: Replica, roster: Roster, spawn: Spawn) -> None:
@@ -62,6 +64,7 @@ class Holder:
         self.links = Links(node, self.gossip, spawn, self._after_message, self._before_message)
         self.handlers: Handlers = {ShareUpdates: self.links}
         self.on_change: Callable[[], None] = lambda: None
+        self.before_unrelated: Callable[[Vector], None] = lambda weights: None
         self._node = node
         self._woken = Signal()
         self._has_work = False
@@ -150,7 +153,15 @@ class Holder:
         if flaw := flaw_of(download.snapshot, self.gossip.replica):
             self._refuse(download.source, flaw)
             return
+        if self._would_lose_loaded(download):
+            name = printable(self._node.peers.peer(download.source).name)
+            what = f"your model and the one from {name} have unrelated weights"
+            self._node.rpc.experiments.refuse(f"{what}, which may both be trained")
+            self.gossip.refuse_download(self._node.clock())
+            return
         distance = math.sqrt(sum(squared(own[at] - theirs[at]) for at in chunks(own.size)))
+        if distance > UNRELATED * math.sqrt(squared(own)):
+            self.before_unrelated(own)
         self._compared, before = None, self.gossip.replica.rank
         try:
             self.gossip.finish_download(self._node.clock())
@@ -169,6 +180,15 @@ class Holder:
                 else "; if it had loaded its own, stop the run and give all members that file",
             )
         self._on_replaced(distance)
+
+    def _would_lose_loaded(self, download: Download) -> bool:
+        """Whether a loop's first weights exclude these; behind a relay, it has heard of no mark."""
+        node, history = self._node, download.snapshot.history
+        mark = node.rpc.experiments.own.loaded_mark
+        has_begun = history.age or node.state.age or any(one.batches for one in history.entries)
+        if has_begun or not (mark and node.learner.is_loop):
+            return False
+        return are_unrelated(mark, beginning_of(node.layout, download.snapshot.weights).loaded_mark)
 
     def _refuse(self, source: str, flaw: str) -> None:
         node = self._node

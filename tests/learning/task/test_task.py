@@ -202,7 +202,7 @@ def test_a_file_that_cannot_be_run_names_its_line(write, source, expected_text):
     [
         ("del model", "mine.py: has no function 'model'; define model()"),
         ("traindata = train_data; del train_data", "'train_data', did you mean 'traindata'?"),
-        ("del test_data", "has no function 'test_data'"),
+        ("del test_data", "has no function 'test_data'; define test_data()"),
         ("train_data = 3", "mine.py: train_data is 3, expected a function"),
         ("loss = 0.5", "mine.py: loss is 0.5, expected a function"),
         (

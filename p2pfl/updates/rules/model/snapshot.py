@@ -42,7 +42,7 @@ class History(NamedTuple):
         age: of the model, as in gossip; it has no part in the bits.
         entries: of the newest update of each stream.
         rollbacks: how often the scripts have gone back to the model of an earlier meeting.
-        loaded: how many arrays of the run's first weights looked trained.
+        loaded: of the run's first weights; see `Beginning`.
     """
 
     origin: Annotated[bytes, raw(0, DIGEST_BYTES)]
