@@ -116,7 +116,7 @@ def _array(value: Any) -> NDArray[Any] | None:
     with suppress(TypeError, ValueError, RuntimeError):
         if str(getattr(value, "dtype", "")) == "torch.bfloat16":  # numpy has no such type
             value = value.float()
-        return value.numpy(force=True) if hasattr(value, "detach") else np.asarray(value)  # type: ignore[no-any-return]
+        return value.numpy(force=True) if hasattr(value, "detach") else np.asarray(value)
     return None
 
 
