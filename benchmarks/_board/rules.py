@@ -27,7 +27,7 @@ The simulator only estimates CPU time, so judge a rule that depends on it by
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -55,10 +55,6 @@ def _ignore(*_: object) -> None:
     pass
 
 
-def _sums_of_equal(masses: Iterable[float]) -> range:
-    return range(1, len(list(masses)) + 1)
-
-
 RULES = {
     "stages": _train("momentum=0"),
     "momentum": _train("momentum=0", "share_moments=true", "share_schedule=true"),
@@ -77,13 +73,11 @@ RULES = {
     "plain-sgd": Switch(names={"p2pfl.learning.numpy_learner.NumpyLearner.is_plain_sgd": False}),
     "peers-steps": _core("update.momentum.Momentum.on_packet", _ignore),
     "mean-youth": _core("exchange.swarm_mean._YOUTH", 1),
-    "mean-haste": _core("exchange.swarm_mean._LAG_PER_LEAN", math.inf),
     "mean-renewal": _core("exchange.swarm_mean.SwarmMean._renew_outdated", _ignore),
     "slow-start": _core("links.link_policy.LARGE_VALUES", 0),
     "link-load": _core("links.link_policy._CPU_MARGIN", 0.0),
     "repeats": _core("links.repeats.LARGE_VALUES", math.inf),
     "calls": Switch(names={"p2pfl.node.exchange.calls.Calls.hold": _ignore}),
     "after-call": _core("cycle.pace._AFTER_CALL", 1.0),
-    "partners-by-mass": Switch(names={"p2pfl.node.exchange.partners.accumulate": _sums_of_equal}),
     "staleness": Switch(("gossip.staleness_exponent=0",)),
 }

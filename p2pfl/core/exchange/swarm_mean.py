@@ -21,22 +21,19 @@ projected matrix counts `_LOW_RANK_REACH` times, between one and two.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 import numpy as np
 
 from p2pfl.core.generations import is_behind, steps_of
-from p2pfl.core.limits import smoothed
 from p2pfl.core.low_rank.shapes import Shapes
-from p2pfl.core.parameters import Vector, squared
+from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.parts import FlowWatcher, unit_of, units_in, units_of, values_of
 
 _YOUTH = 6
 """A young estimate spans about one in so many of the models that it has seen."""
 _HORIZON = 25
 """An old estimate spans about so many models."""
-_LAG_PER_LEAN = 4.0
-"""Where samples lie so much farther from the estimate than from x, in squares, the horizon shrinks.
-Otherwise nodes with like data, while they learn, would be better than their estimate."""
 _LOW_RANK_REACH = 1.5
 _OUTDATED_AGE = 0.5
 _OUTDATED_AGE_AT_FIRST = 0.9
@@ -62,7 +59,6 @@ class SwarmMean:
         self.models_seen = models_seen
         self.is_in_parts = False
         self.missed_steps = 0.0
-        self._lag = self._lean = 0.0
         self._unit_steps = _alike(weights, age)
 
     def is_current(self, age: int) -> bool:
@@ -106,7 +102,7 @@ class SwarmMean:
         self.models_seen += own.size / x.size
         self.missed_steps = max(self.missed_steps * (1 - own.size / x.size / _HORIZON), gained)
         self.is_in_parts = own.size < x.size
-        has_learnt, self.age = age > self.age, age
+        self.age = age
         self._renew_outdated(self.weights, x, part, horizon)
         far = reach * _LOW_RANK_REACH if shapes else reach
 
@@ -117,16 +113,22 @@ class SwarmMean:
                     move += np.float32(sign * (far - taken)) * flow
                 for exact in shapes.unprojected_in(at) if shapes else ():
                     move[exact] += np.float32(sign * (reach - far)) * flow[exact]
-            lag, lean = squared(move), far**2 * squared(flow)
-            if not math.isfinite(lag + lean):  # x has overflowed, and will be rolled back
+            if not math.isfinite(squared(move)):  # x has overflowed, and will be rolled back
                 return
-            if has_learnt:  # without new steps the models soon agree, however much they lean
-                self._lag, self._lean = smoothed(self._lag, lag), smoothed(self._lean, lean)
-            haste = max(self._lag / (_LAG_PER_LEAN * self._lean), 1) if self._lean else 1
-            move *= min(importance * haste / horizon, 1)
+            move *= min(importance / horizon, 1)
             mean[at] += move
 
         return watching
+
+    def approach(self, x: Vector, share: float) -> Iterator[None]:
+        """Move the estimate, if there is one, by this share of its distance to x."""
+        if (mean := self.weights) is None:
+            return
+        for at in chunks(x.size):
+            move = x[at] - mean[at]
+            if math.isfinite(squared(move)):
+                mean[at] += np.float32(share) * move
+            yield
 
     def _renew_outdated(self, mean: Vector, x: Vector, part: bytes, horizon: float) -> None:
         """Follow how much training each unit has, and set those that lack too much to x.

@@ -65,12 +65,9 @@ class Neighbourhood:
         return self.masses.ratio(peer)
 
     def importance(self, peer: str) -> float:
-        """Return a peer's mass over how often it is met, beside a usual peer's.
-
-        Partners are drawn by mass, so two members meet in proportion to the sum of theirs.
-        """
+        """Return a peer's mass beside a usual peer's, since all are met equally often."""
         masses = self.masses.now
-        return (1 + masses.own / masses.usual) / (1 + masses.own / masses.of(peer))
+        return masses.of(peer) / masses.usual
 
     def mass_share(self, peer: str | None) -> float:
         """See `Surroundings`. Suspects count: a node that wakes finds its last probe unanswered."""

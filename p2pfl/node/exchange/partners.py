@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import logging
 import math
-from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass, field
-from itertools import accumulate
 
 import numpy as np
 
@@ -40,7 +38,6 @@ class Choice:
     neighbours: tuple[str, ...]
     rng: np.random.Generator
     _rpc: Rpc
-    _masses: MassTable
 
     def name(self, node: str) -> str:
         """Return the name of a neighbour, or of `me`."""
@@ -82,11 +79,10 @@ def rule(name: str) -> Callable[[Choose], Choose]:
 
 @rule("random")
 def at_random(choice: Choice) -> str | None:
-    """Draw by mass, since a light partner moves a model little, and draw `SLOW` ones less often."""
-    peers, rng, masses = choice.neighbours, choice.rng, choice._masses.now
-    sums = list(accumulate(map(masses.of, peers))) if masses.of_peers else None
+    """Draw any neighbour, but `SLOW` ones less often."""
+    peers, rng = choice.neighbours, choice.rng
     for _ in range(_PICKS):
-        at = bisect_left(sums, rng.random() * sums[-1]) if sums else int(rng.integers(len(peers)))
+        at = int(rng.integers(len(peers)))
         slowness = choice._rpc.state.times.slowness(peers[at])
         if slowness <= SLOW or float(rng.random()) < SLOW / slowness:
             return peers[at]
@@ -216,7 +212,7 @@ class Partners:
         if self.rpc.trust.reputation.has_faults:
             free = tuple([peer for peer in free if self._is_trusted(peer, now)])
         self._offered = free
-        choice = Choice(self.rpc.me, free, self.rng, self.rpc, self.masses)
+        choice = Choice(self.rpc.me, free, self.rng, self.rpc)
         return self._choose(choice) if free else None
 
     def pick_for_last_exchange(self, without: Set[str]) -> str | None:

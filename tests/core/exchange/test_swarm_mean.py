@@ -102,18 +102,11 @@ def test_after_a_restart_it_goes_on_with_its_full_horizon():
     assert found == pytest.approx([0, 1 / 25, 0, 0])
 
 
-@pytest.mark.parametrize(
-    ("own", "age", "rate"),
-    [(0, 1001, 0.04), (0.75, 1001, 0.16), (0.99, 1001, 1), (0.75, 1000, 0.04)],
-)
-def test_it_hastens_only_while_training_leaves_it_farther_behind_than_models_lean(own, age, rate):
-    assert show(seasoned(), 1, own=own, age=age)[0] == pytest.approx(rate)
-
-
-def test_one_sample_near_the_own_model_does_not_hasten_it():
+def test_it_approaches_a_model_by_a_share_unless_that_has_overflowed():
     mean = seasoned()
-    show(mean, 1, age=1001)
-    assert show(mean, 1, own=0.99, age=1002)[0] == pytest.approx(1 - 0.96**2)
+    for value in (2, np.inf):
+        list(mean.approach(full(value), 0.25))
+        assert mean.weights == pytest.approx(0.5)
 
 
 @pytest.mark.parametrize("age", [2001, age_of(1, 10)])

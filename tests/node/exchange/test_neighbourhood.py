@@ -43,6 +43,4 @@ def test_a_peer_stands_for_all_others_and_beside_a_host_for_the_whole_mean(own, 
 def test_neighbours_count_in_the_mean_by_their_mass():
     around = neighbourhood(masses=Masses(4, {"a": 1, "b": 2, "c": 3}, usual=2))
     assert around.share_of_others("a", 4) == pytest.approx(0.6)
-    meetings = {"a": 4 + 1, "b": 4 + 2, "c": 4 + 3}
-    counted = [often * around.importance(peer) / meetings["b"] for peer, often in meetings.items()]
-    assert counted == pytest.approx([0.5, 1, 1.5])
+    assert [around.importance(peer) for peer in "abc"] == pytest.approx([0.5, 1, 1.5])
