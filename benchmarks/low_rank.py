@@ -45,7 +45,7 @@ def measure(width: int, layers: int, repeats: int) -> dict[str, Any]:
         began, opened = time.process_time(), a.open("b", now)
         if codec == LOW_RANK:
             list(directions.follow(update))
-            snapshot = a.low_rank_snapshot(opened, directions, now)
+            snapshot = a.low_rank_snapshot(opened, directions.take_turn(), now)
         else:
             snapshot = a.part_snapshot(codec, b"", now)
         list(snapshot.work)

@@ -27,8 +27,7 @@ _LOW_RANK = (
     "{steps} steps, about {by_chance} by chance; with epsilon it gets none"
 )
 _NO_LOW_RANK = (
-    "low rank is not tried: that attack needs held-out records, and a large first dense layer "
-    "with more inputs than outputs"
+    "low rank is not tried: that attack needs held-out records, and a large first dense layer"
 )
 _IMAGES, _ROWS, _COLUMNS = 10, 3, 6
 

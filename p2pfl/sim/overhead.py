@@ -14,6 +14,7 @@ from p2pfl.core.codecs import Encoded
 from p2pfl.core.durations import Stopwatch
 from p2pfl.core.links.budget import RANK
 from p2pfl.core.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
+from p2pfl.core.low_rank.shapes import rank_in
 from p2pfl.node import Node
 from p2pfl.node.gossip_mode import GossipMode
 
@@ -78,7 +79,7 @@ class Overhead:
         timed_s = REQUEST_S if is_request else ANSWER_S
         timed_s += cost.fixed_s + cost.value_s * sent.size
         if sent.shapes:  # four times the rank takes about twice the time
-            rank = sent.shapes[0]
+            rank = rank_in(sent.shapes)
             timed_s += cost.weight_s * self._weights * (rank / RANK) ** 0.5
         if node.state.cues is not None:
             moved = self._weights if cost.weight_s else sent.size

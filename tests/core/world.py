@@ -119,7 +119,8 @@ def aim(state: GossipState, shapes: Shapes, update: Vector, within: float = 8.0)
     """Give a state the directions of an update, and ranges for differences `within` so much."""
     state.directions = directions = Directions(shapes, np.random.default_rng(0))
     run_all(directions.follow(update))
-    directions.ranges = Ranges(np.full(shapes.values, 2 * within, np.float32))
+    for side in (directions.take_turn(), directions.take_turn()):
+        side.ranges = Ranges(np.full(side.shapes.values, 2 * within, np.float32))
 
 
 def initiate(
@@ -128,7 +129,7 @@ def initiate(
     """Open an exchange; the request owns its payload buffer."""
     pending = state.open(peer, now)
     if codec == LOW_RANK:
-        snapshot = state.low_rank_snapshot(pending, state.directions, now)
+        snapshot = state.low_rank_snapshot(pending, state.directions.take_turn(), now)
     else:
         snapshot = state.part_snapshot(codec, part, now)
     run_all(snapshot.work)

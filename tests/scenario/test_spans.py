@@ -31,17 +31,17 @@ def task(folder, inputs=150, hidden=100):
     return str(path)
 
 
-def test_records_that_were_trained_on_are_recognised_and_others_are_not(tmp_path):
-    peek = Peek(find_task(task(tmp_path), allow_code=True))
+@pytest.mark.parametrize("hidden", [100, 200], ids=["more inputs", "more outputs"])
+def test_records_that_were_trained_on_are_recognised_and_others_are_not(tmp_path, hidden):
+    peek = Peek(find_task(task(tmp_path, hidden=hidden), allow_code=True))
     assert peek.recognise().recognised > 50
     bases = bases_along_records(next(peek._learners(PrivacyConfig())), peek.target)
     others, held_out = np.random.default_rng(2).standard_normal((2, 60, 150))
     assert recognised(islice(bases, 50), others, held_out).recognised < 6
 
 
-@pytest.mark.parametrize(("inputs", "hidden"), [(100, 150), (20, 10)])
-def test_a_basis_along_the_outputs_or_a_tiny_model_is_not_tried(tmp_path, inputs, hidden):
-    assert Peek(find_task(task(tmp_path, inputs, hidden), allow_code=True)).recognise() is None
+def test_a_tiny_model_is_not_tried(tmp_path):
+    assert Peek(find_task(task(tmp_path, 20, 10), allow_code=True)).recognise() is None
 
 
 def test_peek_tells_what_was_recognised(tmp_path, monkeypatch):

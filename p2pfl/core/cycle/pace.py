@@ -17,7 +17,6 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from statistics import median_low
-from typing import NamedTuple
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.cycle.cues import Cues, LoopPlan
@@ -38,13 +37,6 @@ _FREE_ANSWERS = 2.0
 """So many models a cycle are mixed whatever they cost; the next cycle is longer for it."""
 _KEPT = 3
 """The median of so many measurements counts, so that one stall or fresh memory decides nothing."""
-
-
-class Bounds(NamedTuple):
-    """The shortest cycle that a node may have, and the one that it has with whole models."""
-
-    least_s: float
-    usual_s: float
 
 
 def cycle_floor_s(config: NodeConfig, *, is_loop: bool) -> float:
@@ -153,11 +145,11 @@ class Pace:
         self._answered = 0.0
 
     @property
-    def bounds(self) -> Bounds:
-        """For the budget; a cycle that the user has set is never shortened."""
-        usual_s = max(self._usual_s, self.floor_s, self.step_s)
-        least_s = max(self._shortest_s, self.step_s) if self._is_free else usual_s
-        return Bounds(least_s, usual_s)
+    def least_cycle_s(self) -> float:
+        """The shortest cycle that the budget may choose; one that the user has set stays."""
+        if self._is_free:
+            return max(self._shortest_s, self.step_s)
+        return max(self._usual_s, self.floor_s, self.step_s)
 
     def pause_s(self, seconds: float) -> float:
         """Return the wait after a cycle of this length, for `train.cycle_min_s`."""

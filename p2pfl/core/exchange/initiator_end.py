@@ -28,7 +28,7 @@ from p2pfl.core.exchange.mixing import (
 )
 from p2pfl.core.exchange.reply_cache import OpenExchange
 from p2pfl.core.limits import smoothed
-from p2pfl.core.low_rank.directions import Directions
+from p2pfl.core.low_rank.directions import Side
 from p2pfl.core.parameters.parts import Part
 from p2pfl.core.wire.messages import (
     Ack,
@@ -72,13 +72,11 @@ class InitiatorEnd(End):
     def _request_weight(self) -> float:
         return self._budget.request_weight(self._reserved())
 
-    def low_rank_snapshot(
-        self, exchange: OpenExchange, directions: Directions, now: float
-    ) -> Snapshot:
-        """As `snapshot`, for an exchange in these directions."""
-        shapes = directions.shapes
+    def low_rank_snapshot(self, exchange: OpenExchange, side: Side, now: float) -> Snapshot:
+        """As `snapshot`, for an exchange in the bases of this side."""
+        shapes = side.shapes
         data = np.empty(shapes.request_nbytes, np.uint8)
-        exchange.asked = Asked(directions, np.empty(shapes.basis_at.stop, np.uint8), [])
+        exchange.asked = Asked(side, np.empty(shapes.basis_at.stop, np.uint8), [])
         encoded = Encoded(LOW_RANK, data.size, data, shapes=shapes.packed)
         work = low_rank_flows.request_work(exchange.asked, self.x, data, self._rng)
         return Snapshot(encoded, self._version, self.age, self.own_steps, now, work, users=1)
@@ -185,7 +183,7 @@ class InitiatorEnd(End):
         x, payload, asked = self._values(exchange.part), flow.payload, exchange.asked
         taken = min(flow.mass_ratio, 1.0)
         self._count(exchange.peer, flow, peers_pace, exchange.own_steps)
-        shapes = asked.directions.shapes if asked else None
+        shapes = asked.side.shapes if asked else None
         watchers = self._watchers(exchange.peer, flow, taken, shapes, exchange.sent)
         exchange.is_settling = True
         self._version += 1
@@ -234,7 +232,7 @@ def _answers(flow: Encoded, exchange: OpenExchange) -> bool:
     """Whether a flow is about what the request was about."""
     if exchange.asked is None:
         return flow.codec != LOW_RANK_FLOW and flow.part == exchange.part
-    shapes = exchange.asked.directions.shapes
+    shapes = exchange.asked.side.shapes
     return flow.codec == LOW_RANK_FLOW and flow.size == shapes.reply_nbytes
 
 

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from p2pfl.core.codecs import NEAR, TERNARY, Bytes, Encoded, codec_of, near
 from p2pfl.core.exchange.mixing import FlowNorm, Mixing
 from p2pfl.core.low_rank import basis
-from p2pfl.core.low_rank.directions import Directions
+from p2pfl.core.low_rank.directions import Side
 from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import Vector, chunks, squared
 from p2pfl.core.parameters.parts import BLOCK, FlowWatcher
@@ -35,7 +35,7 @@ class Asked(NamedTuple):
         bases: decoded, while it is in flight.
     """
 
-    directions: Directions
+    side: Side
     codes: Bytes
     bases: list[Vector]
 
@@ -51,12 +51,12 @@ class Receiver(NamedTuple):
 
 def request_work(asked: Asked, x: Vector, out: Bytes, rng: np.random.Generator) -> Iterator[None]:
     """Write the request of x, (d,) float32, and fill in `asked`."""
-    directions, shapes = asked.directions, asked.directions.shapes
-    basis.encode(directions.bases, asked.codes)
+    side, shapes = asked.side, asked.side.shapes
+    basis.encode(side.bases, asked.codes)
     out[shapes.basis_at] = asked.codes
     asked.bases[:] = bases = yield from basis.decoded(shapes, asked.codes)
     projection = yield from basis.projected(shapes, bases, x)
-    ranges = directions.ranges
+    ranges = side.ranges
     blocks = out[shapes.blocks_at].view(near.REQUEST)
     for at in chunks(shapes.values, _CHUNK):
         if at.start:
@@ -90,7 +90,7 @@ def answer(shapes: Shapes, request: Bytes, weight: float, end: Receiver, out: By
 
 def subtract(asked: Asked, reply: Bytes, end: Receiver, close: Callable[[], None]) -> Work:
     """Subtract a reply's flow from the initiator's model, and `close` its exchange."""
-    shapes, ranges = asked.directions.shapes, asked.directions.ranges
+    shapes, ranges = asked.side.shapes, asked.side.ranges
     bases = list(asked.bases) or (yield from basis.decoded(shapes, asked.codes))
     flows = yield from _decoded(shapes, reply, end.norm)
     if flows is not None:

@@ -1,19 +1,21 @@
 """One budget chooses how often a node meets a peer, and what their exchange carries.
 
-Nodes with unlike data gain more from meeting often than from mixing exactly. Each kind of exchange
-gets the shortest cycle that the node's steps, its processor's share, the round trip and the line
-allow, and the kind that then mixes the most in a second is sent. Where that is the model as it is,
-nothing is gained, and the node keeps its usual cycle (`link_policy.py`). Where it is low rank and
+Nodes with unlike data gain more from meeting often than from mixing exactly. The near codec and
+low rank each get the shortest cycle that the node's steps, its processor's share, the round trip
+and the line allow, and the one that then mixes more in a second is sent. Where that is low rank and
 the line is not the limit, the rank rises to fill it: a large model drifts in many directions.
+
+The model as it is would take over ten times the bytes and learn no more, so no line gets it.
 """
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import NamedTuple
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO, LOW_RANK, NEAR, near, round_trip_nbytes
-from p2pfl.core.cycle.pace import SHARE, Bounds, asked_exchanges
+from p2pfl.core.cycle.pace import SHARE, asked_exchanges
 from p2pfl.core.links.costs import cycle_cost_s
 from p2pfl.core.links.links import Basis, Choice
 from p2pfl.core.low_rank.shapes import Shapes, shapes_of
@@ -22,8 +24,6 @@ from p2pfl.core.parameters import Layout
 RANK = 12
 """The least. Half of it loses long runs."""
 _HIGHER_RANKS = 24, 48
-LINE_SHARE = 0.5
-"""Of a link's rate, for the exchanges that a node begins; it answers about as many."""
 _LOW_RANK_WORTH = 0.6
 """It leaves some of the drift. At 0.8 it displaces whole models where those do better."""
 _HEADER_BYTES = 1000
@@ -50,46 +50,51 @@ class Budget:
         self.ranks = ranks
         shapes = ranks[RANK]
         size = shapes.size
-        self._line_share = LINE_SHARE / exchanges
+        self._exchanges = exchanges
         self._kinds = [
             _Kind(codec, worth, nbytes + _HEADER_BYTES, cycle_cost_s(codec, size))
             for codec, worth, nbytes in (
-                ("float32", 1.0, round_trip_nbytes("float32", size)),
                 (NEAR, near.CARRIED, round_trip_nbytes(NEAR, size)),
-                (LOW_RANK, _LOW_RANK_WORTH, shapes.nbytes),
+                (LOW_RANK, _LOW_RANK_WORTH, _mean_nbytes(shapes)),
             )
         ]
 
-    def choose(self, rate: float, latency_s: float, bounds: Bounds) -> Choice | None:
-        """Return the exchange for a link and its cycle; None for the model as it is.
+    def choose(self, rate: float, latency_s: float, least_s: float) -> Choice:
+        """Return the exchange for a link, and its cycle.
 
         Args:
-            rate: in bytes a second; 0 while no link is measured, which gets the smallest exchange.
+            rate: in bytes a second, as exchanges have had it beside all other traffic. So a node
+                may fill it. It is 0 while no link is measured, which gets the smallest exchange.
+            least_s: the shortest cycle that the node's steps and settings allow.
         """
-        exact, *compressed = self._kinds
         if not rate:
-            return Choice(LOW_RANK, 1.0, Basis.LINK_RATE, bounds.least_s, RANK)
-        rate *= self._line_share
-        flight_s = latency_s / 2  # two exchanges may be in flight, and the usual cycle has two
-        usual_s = max(bounds.usual_s / 2, flight_s, exact.nbytes / rate, exact.cost_s / SHARE)
-        best, best_s, most = None, usual_s, exact.worth / usual_s
-        for kind in compressed:
+            return Choice(LOW_RANK, 1.0, Basis.LINK_RATE, least_s, RANK)
+        rate /= self._exchanges
+        options = []
+        for kind in self._kinds:
             waits = {
-                Basis.STEPS: bounds.least_s,
-                Basis.ROUND_TRIP: flight_s,
+                Basis.STEPS: least_s,
+                Basis.ROUND_TRIP: latency_s / 2,  # two exchanges may be in flight
                 Basis.LINK_RATE: kind.nbytes / rate,
             }
             cycle_s = max(waits.values())  # the pace adds what it measures of the processor
             waits[Basis.PROCESSOR] = kind.cost_s / SHARE
             basis = max(waits, key=waits.__getitem__)
-            if kind.worth / waits[basis] > most:
-                best, best_s = Choice(kind.codec, 1.0, basis, cycle_s), waits[basis]
-                most = kind.worth / best_s
-        if best is None or best.codec != LOW_RANK:
+            choice = Choice(kind.codec, 1.0, basis, cycle_s)
+            options.append((kind.worth / waits[basis], waits[basis], choice))
+        _, best_s, best = max(options, key=itemgetter(0))
+        if best.codec != LOW_RANK:
             return best
-        line_s = {rank: (one.nbytes + _HEADER_BYTES) / rate for rank, one in self.ranks.items()}
+        line_s = {
+            rank: (_mean_nbytes(one) + _HEADER_BYTES) / rate for rank, one in self.ranks.items()
+        }
         rank = max((one for one in line_s if line_s[one] <= best_s), default=RANK)
         return best._replace(cycle_s=max(best.cycle_s, line_s[rank]), rank=rank)
+
+
+def _mean_nbytes(shapes: Shapes) -> int:
+    """Return the payload bytes of an exchange of low rank, whose two sides take turns."""
+    return (shapes.nbytes + shapes.turned.nbytes) // 2
 
 
 def allows_low_rank(config: NodeConfig) -> bool:
@@ -107,5 +112,5 @@ def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
         return None
     most_bytes = round_trip_nbytes(NEAR, layout.size) / 2
     found = (shapes_of(layout, rank) for rank in (RANK, *_HIGHER_RANKS))
-    ranks = {one.rank: one for one in found if one is not None and one.nbytes <= most_bytes}
+    ranks = {one.rank: one for one in found if one is not None and _mean_nbytes(one) <= most_bytes}
     return Budget(ranks, asked_exchanges(config)) if RANK in ranks else None

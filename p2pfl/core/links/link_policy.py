@@ -10,7 +10,6 @@ import math
 
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import AUTO, NEAR, Encoded, round_trip_nbytes, standalone
-from p2pfl.core.cycle.pace import Bounds
 from p2pfl.core.lateness import is_due_to_stalls
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.links import links
@@ -148,7 +147,7 @@ class LinkPolicy:
             return Choice(standalone(codec), 1.0, basis)
         return Choice(codec, min(share, self._config.part), basis)
 
-    def budgeted(self, peer: str, budget: Budget, bounds: Bounds) -> Choice | None:
+    def budgeted(self, peer: str, budget: Budget, least_s: float) -> Choice | None:
         """Return the budget's choice for an exchange that begins; None leaves it to `commit`."""
         if self.needs_whole(peer):
             return None
@@ -158,10 +157,11 @@ class LinkPolicy:
             self._latest_rate = rate
         else:
             rate = min(rate, self._latest_rate)
-        choice = budget.choose(rate, link.latency_s, bounds)
-        if choice and choice.basis is Basis.LINK_RATE and rate == link.rate_limit:
+        allowed = link.rate_limit / 2  # the node answers about as many exchanges as it begins
+        choice = budget.choose(min(rate, allowed), link.latency_s, least_s)
+        if choice.basis is Basis.LINK_RATE and allowed <= rate:
             choice = choice._replace(basis=Basis.RATE_LIMIT)
-        link.choice = choice or link.choice
+        link.choice = choice
         return choice
 
     def last_choice(self, peer: str, seconds: float) -> Choice:
@@ -178,11 +178,14 @@ class LinkPolicy:
             codec, min(nbytes / round_trip_nbytes(codec, self._size), 1.0), Basis.CONFIGURED
         )
 
-    def may_carry_more(self, peer: str, choice: Choice) -> bool:
-        """Whether the budget's exchanges leave a link idle, or are too short to tell its rate."""
-        if choice.basis is Basis.LINK_RATE:
-            return not self._times.of(peer).is_measured
-        return choice.basis is not Basis.RATE_LIMIT
+    def may_carry_more(self, peer: str, choice: Choice, budget: Budget, least_s: float) -> bool:
+        """Whether a higher rate would change the budget's choice, and the link may have one."""
+        link = self._times.of(peer)
+        if link.is_measured or choice.basis is Basis.RATE_LIMIT:
+            return False
+        ideal = budget.choose(math.inf, link.latency_s, least_s)
+        is_ideal = (ideal.codec, ideal.rank) == (choice.codec, choice.rank)
+        return choice.basis is Basis.LINK_RATE or not is_ideal
 
     def commit(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
         """As `choose`, for an exchange that begins: unmeasured links inherit its budget."""

@@ -1,7 +1,7 @@
 """A basis for each matrix of a model: its four-bit codes, and the model's products with it.
 
-A *factor* has one row for each direction: (rank, long) for a basis, and (rank, short) for a
-matrix's part of the projection. All work on a whole model yields between chunks.
+A *factor* has one row for each direction. A basis lies along one side of its matrix, and that
+matrix's part of the projection along the other. All work on a whole model yields between chunks.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def orthonormalised(directions: NDArray[Any], ridge: float) -> Vector:
 
 
 def encode(bases: Sequence[Vector], out: Bytes) -> None:
-    """Write the codes of (rank, long) bases; a direction's length is not kept."""
+    """Write the codes of (rank, side) bases; a direction's length is not kept."""
     codes, done = np.full(2 * out.size, _ZERO, np.uint8), 0
     for basis in bases:
         scaled = basis * (_LARGEST_CODE / (np.abs(basis).max(axis=1, keepdims=True) + 1e-30))
@@ -62,30 +62,14 @@ def decoded(shapes: Shapes, data: Bytes) -> Generator[None, None, list[Vector]]:
 
 
 def factors_in(shapes: Shapes, projection: Vector) -> list[Vector]:
-    """Return a view of each matrix's part of a projection, (rank, short)."""
+    """Return a view of each matrix's part of a projection, (rank, other side)."""
     return [projection[at].reshape(shapes.rank, -1) for at in shapes.places]
 
 
 def projected(shapes: Shapes, bases: Sequence[Vector], x: Delta) -> Generator[None, None, Vector]:
     """Return the projection of a model or an update, (shapes.values,)."""
     projection = np.zeros(shapes.values, np.float32)
-    yield from multiply(shapes, x, bases, factors_in(shapes, projection), others=projection)
-    return projection
-
-
-def multiply(
-    shapes: Shapes,
-    x: Delta,
-    factors: Sequence[Vector],
-    products: Sequence[Vector],
-    others: Vector | None = None,
-) -> Iterator[None]:
-    """Add each matrix of x times its factor to its product.
-
-    Args:
-        others: if given, the factors are bases, and this projection gets the values that are in no
-            matrix. Otherwise the factors lie along the shorter sides.
-    """
+    factors = factors_in(shapes, projection)
     for at, pieces in shapes.chunks:
         if at.start:
             yield
@@ -93,15 +77,15 @@ def multiply(
         with np.errstate(over="ignore", invalid="ignore"):
             for number, rows, inside in pieces:
                 if number is None:
-                    if others is not None:
-                        others[rows] = values[inside]
+                    projection[rows] = values[inside]
                     continue
-                matrix, product = shapes.matrices[number], products[number]
+                matrix, product = shapes.matrices[number], factors[number]
                 block = values[inside].reshape(-1, matrix.columns)
-                if matrix.is_tall == (others is not None):
-                    product += matmul(block.T, factors[number][:, rows].T).T
+                if matrix.has_basis_over_rows:
+                    product += matmul(block.T, bases[number][:, rows].T).T
                 else:
-                    product[:, rows] += matmul(block, factors[number].T).T
+                    product[:, rows] += matmul(block, bases[number].T).T
+    return projection
 
 
 def lifted(shapes: Shapes, bases: Sequence[Vector], flow: Vector) -> Iterator[tuple[slice, Vector]]:
@@ -114,7 +98,7 @@ def lifted(shapes: Shapes, bases: Sequence[Vector], flow: Vector) -> Iterator[tu
                 move[inside] = flow[rows]
                 continue
             left, right = factors[number], bases[number]
-            if shapes.matrices[number].is_tall:
+            if shapes.matrices[number].has_basis_over_rows:
                 left, right = right, left
             move[inside] = matmul(left[:, rows].T, right).ravel()
         yield at, move

@@ -1,8 +1,9 @@
 """Finds the directions in which a node's latest update has moved each matrix most.
 
 That takes one power iteration, started from the previous directions (Vogels, Karimireddy, Jaggi:
-PowerSGD, NeurIPS 2019, arXiv:1905.13727). It reads the update while that is handed over, so the
-update need not be kept. A node with privacy has no directions (`links/budget.py`).
+PowerSGD, NeurIPS 2019, arXiv:1905.13727). The update's projection on the bases of one side gives
+those of the other side, so an iteration finds both. It reads the update while that is handed over,
+so the update need not be kept. A node with privacy has no directions (`links/budget.py`).
 """
 
 from __future__ import annotations
@@ -30,20 +31,57 @@ _KEPT = np.float32(1e-5)
 """The share of the previous directions, which stay where an update has a lower rank."""
 
 
-class Directions:
-    """The bases of one node for one division of its model.
+class Side:
+    """A node's bases along the longer side of each matrix, or along the shorter one.
 
     Attributes:
-        bases: orthonormal, (rank, long) for each matrix. The list is replaced, and never changed.
-        is_current: whether they are those of the latest update, and that has moved a matrix.
-        ranges: of the near codec, for the projection.
+        bases: orthonormal, one for each matrix. The list is replaced, and never changed.
+        ranges: of the near codec, for the projection on these bases.
     """
 
-    def __init__(self, shapes: Shapes, rng: np.random.Generator) -> None:
+    def __init__(self, shapes: Shapes) -> None:
         self.shapes = shapes
         self.bases: list[Vector] = []
         self.ranges = near.Ranges(np.zeros(shapes.values, np.float32))
         self.ranges.of_blocks[:] = _RANGE_LEAST
+
+    def draw(self, rng: np.random.Generator) -> None:
+        """Take random directions, which are not orthonormal yet."""
+        sizes = [(self.shapes.rank, one.sides[1]) for one in self.shapes.matrices]
+        self.bases = [rng.standard_normal(size, np.float32) for size in sizes]
+
+    def widen_ranges(self, projection: Vector) -> None:
+        """Make room for the distance that an update with this projection brings."""
+        with np.errstate(all="ignore"):
+            squares = np.add.reduceat(np.square(projection), np.arange(0, projection.size, BLOCK))
+        sizes = np.sqrt(np.where(squares < np.inf, squares, 0) / BLOCK)
+        np.maximum(self.ranges.of_blocks, _RANGE_PER_UPDATE * sizes, out=self.ranges.of_blocks)
+
+    def turn_to(self, factors: list[Vector]) -> Generator[None, None, bool]:
+        """Take the directions of these factors, which it overwrites; False if all are zero."""
+        bases, worked, has_any = [], 0, False
+        for factor, earlier in zip(factors, self.bases, strict=True):
+            if worked > CHUNK // 4:
+                worked = 0
+                yield
+            has_any |= _normalise(factor)
+            factor += _KEPT * earlier
+            bases.append(basis.orthonormalised(factor, 1e-30))
+            worked += factor.size
+        self.bases = bases
+        return has_any
+
+
+class Directions:
+    """The bases of one node at one rank, along both sides of each matrix.
+
+    Attributes:
+        is_current: whether they are those of the latest update, and that has moved a matrix.
+    """
+
+    def __init__(self, shapes: Shapes, rng: np.random.Generator) -> None:
+        self.shapes = shapes
+        self._next, self._other = Side(shapes), Side(shapes.turned)
         self._rng = rng
         self._wanted = deque([shapes], _CHOICES_KEPT)
         self._unwanted = 0
@@ -53,6 +91,11 @@ class Directions:
     def is_wanted(self) -> bool:
         """Whether one of the latest choices was low rank."""
         return self._unwanted <= _UNWANTED_MAX
+
+    def take_turn(self) -> Side:
+        """Return the side for an exchange that begins; the next one gets the other side."""
+        self._next, self._other = self._other, self._next
+        return self._other
 
     def on_choice(self, wanted: Shapes | None) -> None:
         """Record a choice of low rank or of none; on a thin line, those are many updates apart."""
@@ -67,55 +110,42 @@ class Directions:
             return self
         changed = Directions(shapes, self._rng)
         changed._wanted = self._wanted
+        if self._next.shapes.is_turned:  # or a rank that keeps changing would starve that side
+            changed.take_turn()
         return changed
 
     def follow(self, delta: Delta) -> Iterator[None]:
-        """Turn the bases towards an update, (d,) float32."""
+        """Turn the bases of both sides towards an update, (d,) float32."""
         if not self.is_wanted:
             self.is_current = False
             return
-        if not self.bases:  # random directions would not show the update's size
-            sides = [(self.shapes.rank, one.sides[1]) for one in self.shapes.matrices]
-            self.bases = [self._rng.standard_normal(shape, np.float32) for shape in sides]
-            yield from self._iterate(delta)
-        sizes, has_moved = yield from self._iterate(delta)
-        np.maximum(self.ranges.of_blocks, _RANGE_PER_UPDATE * sizes, out=self.ranges.of_blocks)
+        first, second = self._next, self._other
+        if not first.bases:
+            first.draw(self._rng)
+            second.draw(self._rng)
+            # random directions would not show the update's size, so the ranges wait
+            yield from _iterate(delta, second, first, widens=False)
+        yield from _iterate(delta, first, second)
         # updates of zero would keep the same directions for good, and no other would ever mix
-        self.is_current = has_moved
-
-    def _iterate(self, delta: Delta) -> Generator[None, None, tuple[Vector, bool]]:
-        """Take one power iteration.
-
-        Returns:
-            The update's rms in each block of its projection, and whether it has moved a matrix.
-        """
-        shapes, before = self.shapes, self.bases
-        projection = yield from basis.projected(shapes, before, delta)
-        with np.errstate(all="ignore"):
-            squares = np.add.reduceat(np.square(projection), np.arange(0, shapes.values, BLOCK))
-        factors = basis.factors_in(shapes, projection)
-        for factor in factors:  # or the squares of small updates would underflow
-            _normalise(factor)
-        products = [np.zeros_like(one) for one in before]
-        yield from basis.multiply(shapes, delta, factors, products)
-        bases, worked = [], 0
-        for product, earlier in zip(products, before, strict=True):
-            if worked > CHUNK // 4:
-                worked = 0
-                yield
-            _normalise(product)
-            product += _KEPT * earlier
-            bases.append(basis.orthonormalised(product, 1e-30))
-            worked += product.size
-        self.bases = bases
-        sizes = np.sqrt(np.where(squares < np.inf, squares, 0) / BLOCK)
-        return sizes, any(factor.any() for factor in factors)
+        self.is_current = yield from _iterate(delta, second, first)
 
 
-def _normalise(values: Vector) -> None:
-    """Scale values in place so that the largest is 1; clear them if they have no such scale."""
+def _iterate(
+    delta: Delta, side: Side, other: Side, *, widens: bool = True
+) -> Generator[None, None, bool]:
+    """Find the `other` side's bases from those of `side`; False unless a matrix has moved."""
+    projection = yield from basis.projected(side.shapes, side.bases, delta)
+    if widens:
+        side.widen_ranges(projection)
+    return (yield from other.turn_to(basis.factors_in(side.shapes, projection)))
+
+
+def _normalise(values: Vector) -> bool:
+    """Scale values in place so that the largest is 1, or else clear them and return False."""
     largest = np.abs(values).max()
-    if 1e-30 < largest < np.inf:
+    has_scale = bool(1e-30 < largest < np.inf)
+    if has_scale:
         values /= largest
     else:
         values[:] = 0
+    return has_scale

@@ -13,7 +13,7 @@ values, so large statistics would drown the small ones.
 from __future__ import annotations
 
 import struct
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 from p2pfl.core.codecs import NEAR, TERNARY, codec_of, round_trip_nbytes
@@ -29,16 +29,23 @@ _BASIS_MAX = 12 * 2**18
 allows a side of 262,144, as the largest vocabularies have."""
 _HEAD = struct.Struct("<BQ")
 """The rank, and the number of running statistics."""
+_TURNED = 128
+"""Added to the rank if the bases lie along the shorter sides."""
 _MATRIX = struct.Struct("<QII")
 _NEAR_BYTES = round_trip_nbytes(NEAR, BLOCK) / BLOCK
 
 
 class Matrix(NamedTuple):
-    """Consecutive values of a model, row by row; those that go as they are have one column."""
+    """Consecutive values of a model, row by row; those that go as they are have one column.
+
+    Attributes:
+        is_turned: its basis lies along the shorter side, and not along the longer.
+    """
 
     start: int
     rows: int
     columns: int
+    is_turned: bool = False
 
     @property
     def stop(self) -> int:
@@ -46,18 +53,18 @@ class Matrix(NamedTuple):
         return self.start + self.rows * self.columns
 
     @property
-    def is_tall(self) -> bool:
+    def has_basis_over_rows(self) -> bool:
         """Whether its basis has a value for each row, and not for each column."""
-        return self.rows > self.columns
+        return (self.rows > self.columns) != self.is_turned
 
     @property
     def sides(self) -> tuple[int, int]:
-        """The shorter and the longer."""
-        return min(self.rows, self.columns), max(self.rows, self.columns)
+        """That of its projection, and that of its basis."""
+        return (self.columns, self.rows) if self.has_basis_over_rows else (self.rows, self.columns)
 
     def gains_by(self, rank: int) -> bool:
         """Whether it can be projected at this rank, and then takes fewer bytes than as it is."""
-        short, long = self.sides
+        short, long = sorted(self.sides)
         fits = rank < short and rank * long <= _BASIS_MAX
         return fits and rank * (short + long / 2 / _NEAR_BYTES) < short * long
 
@@ -90,8 +97,9 @@ class Shapes:
     def __init__(self, size: int, statistics: int, matrices: tuple[Matrix, ...], rank: int) -> None:
         self.size, self.matrices, self.rank = size, matrices, rank
         self.statistics = slice(size - statistics, size)
-        self.packed = _HEAD.pack(rank, statistics) + b"".join(
-            _MATRIX.pack(*one) for one in matrices
+        self.is_turned = any(one.is_turned for one in matrices)
+        self.packed = _HEAD.pack(rank + _TURNED * self.is_turned, statistics) + b"".join(
+            _MATRIX.pack(one.start, one.rows, one.columns) for one in matrices
         )
         self.places: list[slice] = []
         self.values = 0
@@ -110,6 +118,12 @@ class Shapes:
         self.blocks_at = slice(self.basis_at.stop, stop)
         self.statistics_at = slice(stop, stop + 4 * statistics)
         self.reply_nbytes = codec_of(TERNARY).nbytes(self.values) + 2 * statistics
+
+    @cached_property
+    def turned(self) -> Shapes:
+        """The same division, with each basis along the other side of its matrix."""
+        matrices = tuple(one._replace(is_turned=not one.is_turned) for one in self.matrices)
+        return Shapes(self.size, self.size - self.statistics.start, matrices, self.rank)
 
     @property
     def request_nbytes(self) -> int:
@@ -146,6 +160,11 @@ class Shapes:
             self.places.append(slice(before, self.values))
 
 
+def rank_in(packed: bytes) -> int:
+    """Return the rank of `Shapes.packed`."""
+    return packed[0] % _TURNED
+
+
 def shapes_of(layout: Layout, rank: int) -> Shapes | None:
     """Divide a model for this rank; None if it has no matrix that gains by it.
 
@@ -162,7 +181,7 @@ def shapes_of(layout: Layout, rank: int) -> Shapes | None:
     return Shapes(layout.size, statistics, tuple(sorted(largest)), rank) if largest else None
 
 
-@lru_cache(8)
+@lru_cache(16)
 def unpack_shapes(packed: bytes, size: int) -> Shapes:
     """Read a peer's `Shapes.packed`, for a model of `size` values.
 
@@ -173,10 +192,12 @@ def unpack_shapes(packed: bytes, size: int) -> Shapes:
     count, rest = divmod(len(packed) - _HEAD.size, _MATRIX.size)
     if rest or not 0 < count <= MATRICES_MAX:
         raise WireError(f"shapes have {len(packed)} bytes, expected 1 to {MATRICES_MAX} matrices")
-    rank, statistics = _HEAD.unpack_from(packed)
+    head, statistics = _HEAD.unpack_from(packed)
+    is_turned, rank = head >= _TURNED, head % _TURNED
     if not 0 < rank <= RANK_MAX:
         raise WireError(f"rank is {rank}, expected 1 to {RANK_MAX}")
-    matrices, done = tuple(map(Matrix._make, _MATRIX.iter_unpack(packed[_HEAD.size :]))), 0
+    places = _MATRIX.iter_unpack(packed[_HEAD.size :])
+    matrices, done = tuple(Matrix(*one, is_turned) for one in places), 0
     for one in matrices:
         if not one.gains_by(rank):
             raise WireError(f"a matrix of {one.rows} x {one.columns} does not fit rank {rank}")

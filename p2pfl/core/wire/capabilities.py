@@ -69,8 +69,9 @@ class Capability(IntFlag):
     """Reads the extension `experiment`; announced by nodes, but not by commands."""
     DENIALS = 1 << 26
     """Reads the extension `denied`; announced where `RETIREMENTS` is."""
-    LOW_RANK = 1 << 27
-    """Answers an exchange of low rank; announced by a node that mixes, but not in robust mode."""
+    LOW_RANK = 1 << 30
+    """Answers an exchange of low rank; announced by a node that mixes, but not in robust mode.
+    Bit 27 is taken: it stands for bases along the longer sides alone."""
     MEAN = 1 << 12
     """Gives its estimate of the swarm's mean to a `Pull`; only release 0.8 announces it."""
 

@@ -1,7 +1,7 @@
 """Tells from the bases of low-rank requests whether a node has trained on a record.
 
-A dense layer's update is a sum of outer products with its inputs, so its basis lies in the span of
-the latest records.
+A dense layer's update is a sum of outer products with its inputs, so its basis along the inputs
+lies in the span of the latest records. Every second request has that side.
 
 A record is *recognised* if some basis holds more of it than any basis holds of any held-out record.
 """
@@ -36,8 +36,10 @@ class Recognition(NamedTuple):
 def bases_along_records(learner: Learner, target: Target) -> Iterator[Vector] | None:
     """Train, and yield after each step the target's basis as it is sent, (rank, features).
 
+    It has no rows after a step whose request lies along the outputs.
+
     Returns:
-        None if no node would send one, or if it would not lie along the records.
+        None if no node would send one.
     """
     layout, start = learner.layout, 0
     if (budget := budget_of(NodeConfig(), layout)) is None:
@@ -48,9 +50,8 @@ def bases_along_records(learner: Learner, target: Target) -> Iterator[Vector] | 
         start += entry.size
     shapes = budget.ranks[RANK]
     for number, matrix in enumerate(shapes.matrices):
-        is_target = matrix.start == start and entry.name == target.weight
-        if is_target and matrix.is_tall == target.is_transposed:
-            return _sent_bases(learner, shapes, number)
+        if matrix.start == start and entry.name == target.weight:
+            return _sent_bases(learner, shapes, number, target)
     return None
 
 
@@ -67,15 +68,19 @@ def recognised(
     return Recognition(count, round(len(records) / (len(held_out) + 1)), len(records), steps)
 
 
-def _sent_bases(learner: Learner, shapes: Shapes, number: int) -> Iterator[Vector]:
+def _sent_bases(learner: Learner, shapes: Shapes, number: int, target: Target) -> Iterator[Vector]:
     weights, directions = learner.initial(), Directions(shapes, np.random.default_rng(0))
-    codes = np.empty(shapes.basis_at.stop, np.uint8)
     while True:
         delta = learner.step(weights, 1, None).delta
         weights = weights + delta
         list(directions.follow(delta))
-        basis.encode(directions.bases, codes)
-        yield _result(basis.decoded(shapes, codes))[number]
+        side = directions.take_turn()
+        matrix = side.shapes.matrices[number]
+        if matrix.has_basis_over_rows == target.is_transposed:
+            basis.encode(side.bases, codes := np.empty(side.shapes.basis_at.stop, np.uint8))
+            yield _result(basis.decoded(side.shapes, codes))[number]
+        else:
+            yield np.empty((0, matrix.sides[0]), np.float32)
 
 
 def _result[T](work: Generator[None, None, T]) -> T:

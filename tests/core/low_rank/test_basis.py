@@ -21,20 +21,22 @@ def result_of(work):
 
 
 def matrices_in(shapes, x):
-    """Each as (short, long)."""
+    """Each with the side of its basis last."""
     for one in shapes.matrices:
         matrix = x[one.start : one.stop].reshape(one.rows, one.columns)
-        yield matrix.T if one.is_tall else matrix
+        yield matrix.T if one.has_basis_over_rows else matrix
 
 
 def random_codes(shapes):
     return np.random.default_rng(0).integers(0, 256, shapes.basis_at.stop, np.uint8)
 
 
+@pytest.mark.parametrize("is_turned", [False, True], ids=["longer", "shorter"])
 @pytest.mark.parametrize("name", LAYOUTS)
-def test_projecting_and_lifting_are_plain_products_and_leave_other_values_as_they_are(name):
+def test_projecting_and_lifting_are_plain_products_and_leave_other_values_alone(name, is_turned):
     layout = LAYOUTS[name]
     shapes, x = divided(layout), normal(layout.size)
+    shapes = shapes.turned if is_turned else shapes
     bases = result_of(basis.decoded(shapes, random_codes(shapes)))
     projection = result_of(basis.projected(shapes, bases, x))
     lifted = np.concatenate([move for _, move in basis.lifted(shapes, bases, projection)])
@@ -73,12 +75,24 @@ def update_of_rank(rank, seed=0):
 
 
 def shares_sent(directions, update):
-    """Of each matrix's squared norm, in the bases that a peer decodes."""
-    shapes = directions.shapes
-    basis.encode(directions.bases, codes := np.empty(shapes.basis_at.stop, np.uint8))
-    bases = result_of(basis.decoded(shapes, codes))
-    pairs = zip(matrices_in(shapes, update), bases, strict=True)
-    return [np.square(matrix @ own.T).sum() / np.square(matrix).sum() for matrix, own in pairs]
+    """Of each matrix's squared norm, in the bases of either side that a peer decodes."""
+    for side in (directions.take_turn(), directions.take_turn()):
+        shapes = side.shapes
+        basis.encode(side.bases, codes := np.empty(shapes.basis_at.stop, np.uint8))
+        bases = result_of(basis.decoded(shapes, codes))
+        for matrix, own in zip(matrices_in(shapes, update), bases, strict=True):
+            yield np.square(matrix @ own.T).sum() / np.square(matrix).sum()
+
+
+def test_the_sides_take_turns_also_while_the_rank_changes():
+    layout = layout_of((200, 300))
+    directions, sides = Directions(shapes_of(layout, 48), np.random.default_rng(0)), []
+    for rank in (48, 24, 12, 12):
+        directions.on_choice(shapes_of(layout, rank))
+        directions = directions.for_next_update()
+        run_all(directions.follow(normal(layout.size)))
+        sides.append(directions.take_turn().bases[0].shape)
+    assert sides == [(48, 300), (24, 200), (12, 300), (12, 200)]
 
 
 @pytest.mark.parametrize("scale", [1e-20, 1.0, 1e20])

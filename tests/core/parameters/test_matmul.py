@@ -23,7 +23,8 @@ directions, update = Directions(shapes, rng), rng.standard_normal(layout.size, n
 began = time.process_time(), time.thread_time()
 for _ in range(3):
     list(directions.follow(update))
-    list(basis.lifted(shapes, directions.bases, update[: shapes.values]))
+    side = directions.take_turn()
+    list(basis.lifted(side.shapes, side.bases, update[: side.shapes.values]))
 print((time.process_time() - began[0]) / (time.thread_time() - began[1]))
 """
 

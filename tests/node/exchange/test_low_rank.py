@@ -9,7 +9,7 @@ from itertools import product
 import numpy as np
 import pytest
 
-from p2pfl.core.codecs import LOW_RANK
+from p2pfl.core.codecs import LOW_RANK, NEAR
 from p2pfl.core.events import Cycle, Exchanged
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.learning.no_data import NoData, opaque_layout
@@ -20,7 +20,7 @@ from tests.node.sites import HOST, row
 from tests.node.swarm import virtual
 from tests.sim import last_release
 
-THIN = {"shared_bytes_per_s": 2.5e5}
+THIN = {"shared_bytes_per_s": 1.25e5}
 LAYOUT = Drifting(0).layout
 
 
@@ -48,7 +48,7 @@ def apart(anna, boris):
     return np.linalg.norm(anna.state.x - boris.state.x)
 
 
-@virtual(shared_bytes_per_s=1.5e5)  # on `THIN`, the processor is as much of a limit
+@virtual(shared_bytes_per_s=7.5e4)  # on `THIN`, the processor is as much of a limit
 async def test_a_thin_line_gets_low_rank_in_short_cycles_and_the_status_says_why(swarm):
     anna, boris = two(swarm)
     await asyncio.sleep(3)
@@ -57,6 +57,16 @@ async def test_a_thin_line_gets_low_rank_in_short_cycles_and_the_status_says_why
     what, why = row(anna, boris)["link"].split(": ")
     assert what.startswith("low-rank 12, every 0.0")
     assert why.startswith("the link moves")
+
+
+@virtual
+async def test_a_fast_line_gets_no_whole_model_once_it_is_measured(swarm):
+    anna, _ = two(swarm)
+    await asyncio.sleep(2)
+    anna.transport.sent.clear()
+    await asyncio.sleep(2)
+    assert set(anna.transport.codecs()) <= {LOW_RANK, NEAR}
+    assert len(anna.transport.codecs()) > 20
 
 
 @virtual(shared_bytes_per_s=5e3)
@@ -174,7 +184,7 @@ async def test_short_cycles_keep_to_steps_max_and_take_no_more_steps_a_second(sw
 async def test_a_cycle_has_room_for_the_exchanges_that_the_user_asks_for(swarm):
     options = {"gossip": {"exchanges_per_cycle": 2}}
     anna, *_ = [start(swarm, name, **options) for name in ("a1", "b2", "c3")]
-    swarm.network.conditions.shared_bytes_per_s = 6e5
+    swarm.network.conditions.shared_bytes_per_s = 3e5
     await asyncio.sleep(2)
     cycles, sent = anna.progress.cycles, len(anna.transport.sent)
     await asyncio.sleep(2)
