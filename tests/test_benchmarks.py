@@ -8,6 +8,7 @@ from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -71,6 +72,17 @@ def test_a_difference_is_paired_by_seed(load):
 def test_the_board_shows_what_a_rule_gains(command):
     (rows,) = command("board disjoint-sgd --without stages --seeds 10")["boards"].values()
     assert next(row for row in rows if row["figure"] == "early accuracy")["difference"] > 1
+
+
+@pytest.mark.slow
+def test_a_real_model_is_set_beside_its_references(load, monkeypatch):
+    board, models = load("board"), load("_real.models")
+    short = models.RECIPES["recommender"]._replace(steps=40)
+    monkeypatch.setitem(models.RECIPES, "recommender", short)
+    tree = SimpleNamespace(run=lambda case, seed, _: board.CASES[case](seed, ()))
+    row = board.beside_references(tree, "recommender-thin-4", [1])
+    assert float(row["pooled"]) < float(row["alone"]) < math.log(models.VOCABULARY)
+    assert row["MB of gossip"] > 0 < row["MB of epochs"]
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import fmean
@@ -12,6 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import _race.swarm
+import _real.cases
 import _skew.cases
 import numpy as np
 from _harm.gossip_draws import GossipDraw
@@ -21,7 +21,6 @@ from _shared.results import Figures, join_options
 
 from p2pfl import NodeConfig, Swarm
 from p2pfl.config.configuring import from_mapping
-from p2pfl.learning.task import prepare
 from p2pfl.scenario.load import load
 from p2pfl.scenario.play import play
 from p2pfl.scenario.spec import Scenario
@@ -123,16 +122,6 @@ def _short_schedule(seed: int, keys: Sequence[str]) -> Figures:
     return _tasks_on(course, keys)
 
 
-def _lopsided(seed: int, keys: Sequence[str]) -> Figures:
-    """One device has 5,000 rows, and eleven have 100 like ones. They count by their rows."""
-    course = _course("lan", seed, devices=12, seconds=3, partition="iid")
-    for place, device in enumerate(course.devices[1:], 1):
-        few = tuple(part[:100] for part in device.rows)
-        learner = prepare(course.task, f"race {seed}").learner(few, device.seed)
-        course.devices[place] = replace(device, learner=learner, rows=few)
-    return _tasks_on(course, ["train.weighting=rows", *keys])
-
-
 def _script(name: str, runner: str, **changes: Any) -> Case:
     """A case of `recipes.py`."""
 
@@ -174,16 +163,22 @@ def _long(**changes: Any) -> Case:
     return lambda seed, keys: gossip(draw._replace(rate=RATE_FACTOR * draw.rate), seed, keys)
 
 
+def _of_real_model(case: _real.cases.RealCase) -> Case:
+    return lambda seed, keys: case.run(seed, keys, RATE_FACTOR)
+
+
 _sgd = partial(_digits, "sgd", "train.steps_max=5")
 _ON_OFF = "churn={mode='on-off', offline=0.3, session_s=2}"
 
+REAL = {name: _of_real_model(case) for name, case in _real.cases.ALL.items()}
+"""With their references."""
 USUAL: dict[str, Case] = {
+    **{name: REAL[name] for name in _real.cases.GOSSIP},
     "script-resnet": _script("resnet", "epochs", epoch_steps=70),
     "script-waker": _script("waker", "epochs", epoch_steps=70),
     "script-joined": _script("disjoint", "joined", epoch_steps=100),
     "spread": _fleet("spread", seconds=6, devices=6),
     "churn": _fleet("churn", seconds=20, devices=8, session_s=5),
-    "thin-line": _fleet("wifi", seconds=12, devices=6),
     "disjoint-adamw": _digits("adamw"),
     "disjoint-sgd": _sgd(),
     "crashes": _digits("adamw", _ON_OFF),
@@ -195,9 +190,6 @@ USUAL: dict[str, Case] = {
     **{name: _skewed(case) for name, case in _skew.cases.SMALL.items()},
 }
 RARE: dict[str, Case] = {
-    "spread-16": _fleet("spread", seconds=8),
-    "churn-16": _fleet("churn", seconds=30),
-    "lan": _fleet("lan", seconds=3),
     "heavy-ball": _fleet("heavy-ball", seconds=5, devices=6),
     "short-schedule": _short_schedule,
     "sleep": _digits("sgd", _ON_OFF, "churn.state=kept"),
@@ -216,7 +208,11 @@ RARE: dict[str, Case] = {
     ),
     "long-churn": _sgd(_ON_OFF, "duration.seconds=50", "checkpoint_every_s=5"),
     "long-sleep": _sgd(_ON_OFF, "nodes=10", "duration.seconds=40", "churn.state=kept"),
-    "rare-mixing": _sgd("nodes=10", "duration.seconds=20", "network.up_bytes_per_s=8000"),
+    "jam": _sgd(
+        "nodes=8",
+        "duration.seconds=12",
+        "network={latency_s=0.01, up_bytes_per_s=20e3, down_bytes_per_s=20e3}",
+    ),
     "jitter": _sgd("network.latency_s=0.05", "network.latency_sigma=1.5"),
     "longest-sgd": _long(cycles=10_000),
     "longest-adamw": _long(
@@ -229,9 +225,8 @@ RARE: dict[str, Case] = {
         churn="crashes",
         cycles=10_000,
     ),
-    "lopsided": _lopsided,
     "unequal-rows": _sgd("task.partition=quantity:0.3"),
     **{name: _skewed(case) for name, case in _skew.cases.CONTROLS.items()},
 }
 """These are dear, or provoke what one rule is for. They run only when they are named."""
-CASES = USUAL | RARE
+CASES = USUAL | RARE | REAL
