@@ -58,6 +58,12 @@ def node_of(package, **arguments):
     """Build a node from today's arguments; one of the last release chooses among its own modes."""
     if package == LAST:
         arguments["mode"] = module(LAST, "modes").choose_mode
+        config = arguments["config"]  # it shares today's, where these two may be left open
+        budgets = {
+            "checkpoint_bytes_per_day": config.checkpoint_bytes_per_day or 3e9,
+            "checkpoint_share": config.checkpoint_share or 0.05,
+        }
+        arguments["config"] = config.model_copy(update=budgets)
     return module(package, "node").Node(**arguments)
 
 

@@ -36,6 +36,9 @@ class Swarm:
     def was_heard(self, node):
         return False
 
+    def has_exited(self, node):
+        return node not in self.here
+
     def trainers(self):
         return {}
 
