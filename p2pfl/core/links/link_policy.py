@@ -183,7 +183,7 @@ class LinkPolicy:
         link = self._times.of(peer)
         if link.is_measured or choice.basis is Basis.RATE_LIMIT:
             return False
-        ideal = budget.choose(math.inf, link.latency_s, least_s)
+        ideal = budget.choose(link.rate_limit / 2, link.latency_s, least_s)
         is_ideal = (ideal.codec, ideal.rank) == (choice.codec, choice.rank)
         return choice.basis is Basis.LINK_RATE or not is_ideal
 

@@ -36,7 +36,7 @@ class Recognition(NamedTuple):
 def bases_along_records(learner: Learner, target: Target) -> Iterator[Vector] | None:
     """Train, and yield after each step the target's basis as it is sent, (rank, features).
 
-    It has no rows after a step whose request lies along the outputs.
+    That is the worst case, in which the node sends one request for each side after every step.
 
     Returns:
         None if no node would send one.
@@ -74,13 +74,10 @@ def _sent_bases(learner: Learner, shapes: Shapes, number: int, target: Target) -
         delta = learner.step(weights, 1, None).delta
         weights = weights + delta
         list(directions.follow(delta))
-        side = directions.take_turn()
-        matrix = side.shapes.matrices[number]
-        if matrix.has_basis_over_rows == target.is_transposed:
-            basis.encode(side.bases, codes := np.empty(side.shapes.basis_at.stop, np.uint8))
-            yield _result(basis.decoded(side.shapes, codes))[number]
-        else:
-            yield np.empty((0, matrix.sides[0]), np.float32)
+        for side in (directions.take_turn(), directions.take_turn()):
+            if side.shapes.matrices[number].has_basis_over_rows == target.is_transposed:
+                basis.encode(side.bases, codes := np.empty(side.shapes.basis_at.stop, np.uint8))
+                yield _result(basis.decoded(side.shapes, codes))[number]
 
 
 def _result[T](work: Generator[None, None, T]) -> T:
