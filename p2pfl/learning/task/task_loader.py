@@ -180,10 +180,8 @@ def _from_names(
 ) -> Task:
     for required in REQUIRED:
         if required not in found:
-            functions = [
-                name for name, one in found.items() if callable(one) and name not in _NAMES
-            ]
-            near = difflib.get_close_matches(required, functions, n=1)
+            unknown = [name for name in found if name not in _NAMES]
+            near = difflib.get_close_matches(required, unknown, n=1)
             hint = f", did you mean '{near[0]}'?" if near else f"; define {required}()"
             raise TaskError(f"{title}: has no function '{required}'{hint}")
     given = {key: found[key] for key in _NAMES if key in found}
