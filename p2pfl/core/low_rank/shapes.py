@@ -197,7 +197,7 @@ def unpack_shapes(packed: bytes, size: int) -> Shapes:
     if not 0 < rank <= RANK_MAX:
         raise WireError(f"rank is {rank}, expected 1 to {RANK_MAX}")
     places = _MATRIX.iter_unpack(packed[_HEAD.size :])
-    matrices, done = tuple(Matrix(*one, is_turned) for one in places), 0
+    matrices, done = tuple(Matrix._make((*one, is_turned)) for one in places), 0
     for one in matrices:
         if not one.gains_by(rank):
             raise WireError(f"a matrix of {one.rows} x {one.columns} does not fit rank {rank}")
