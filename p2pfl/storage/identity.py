@@ -29,6 +29,7 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Literal
@@ -230,6 +231,10 @@ def change_swarm(path: Path, swarm: str) -> None:
 # --- location ------------------------------------------------------------------------------------
 
 
+OWN_STATES: ContextVar[Path | None] = ContextVar("OWN_STATES", default=None)
+"""Takes the place of the user's folder of states, for the nodes of a test."""
+
+
 def default_path(swarm: str, name: str) -> Path:
     """The default state directory: `<user state directory>/<swarm>/<name>`.
 
@@ -239,7 +244,7 @@ def default_path(swarm: str, name: str) -> Path:
         StateError: this user has no home directory.
     """
     try:
-        states = Path(platformdirs.user_state_dir("p2pfl"))
+        states = OWN_STATES.get() or Path(platformdirs.user_state_dir("p2pfl"))
     except RuntimeError:
         states = Path()
     if not states.is_absolute():

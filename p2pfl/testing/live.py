@@ -36,6 +36,7 @@ from p2pfl.scenario.engine.dealing import Dealer, owners_at_start
 from p2pfl.scenario.spec.graphs import topology_text
 from p2pfl.scenario.spec.labels import read_labels, vertex_indices
 from p2pfl.scenario.spec.selectors import ByName, NameIndex, is_reserved, resolve_names, unpadded
+from p2pfl.storage.identity import OWN_STATES
 from p2pfl.topology_files import is_topology_file, load_rule
 
 log = logging.getLogger(__package__)
@@ -282,6 +283,7 @@ class LiveSwarm:
     async def _run(
         self, name: str, options: Mapping[str, Any], started: asyncio.Future[RunningNode]
     ) -> None:
+        OWN_STATES.set(self.folder.absolute() / ".states")
         try:
             async with node_from_options(options, partial(self._with_partitions, name)) as node:
                 self._note(name, f"started at {node.address}")
