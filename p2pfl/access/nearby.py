@@ -121,6 +121,8 @@ def _swarm_in(state_dir: Path) -> str:
 
 
 def _is_ours(path: Path) -> bool:
+    if sys.platform == "win32" or not hasattr(os, "geteuid"):
+        return True
     with suppress(OSError):
-        return sys.platform == "win32" or path.lstat().st_uid == path.stat().st_uid == os.geteuid()
+        return path.lstat().st_uid == path.stat().st_uid == os.geteuid()
     return False
