@@ -13,7 +13,7 @@ import pytest
 
 import p2pfl
 from p2pfl.core.privacy.budget import Budget
-from p2pfl.errors import LearnerError, ProtectionError
+from p2pfl.errors import LearnerError, PartialResultError, ProtectionError
 from p2pfl.storage import privacy_mark
 from tests.cli.commands import json_output, output
 from tests.storage.test_protection import TASK
@@ -73,14 +73,19 @@ class Site:
                 raise LearnerError("the test has stopped this node")
 
         self.gate = gate
-        async with (
-            p2pfl.start_node(task=str(self.root / "task.py"), **local, **options) as node,
-            asyncio.TaskGroup() as tasks,
-        ):
-            stopped = tasks.create_task(node.stopped())
-            await asyncio.wait([stopped, reached], return_when=asyncio.FIRST_COMPLETED)
-            is_stopping.set()
-            await node.stop()
+        has_raised = False
+        try:
+            async with (
+                p2pfl.start_node(task=str(self.root / "task.py"), **local, **options) as node,
+                asyncio.TaskGroup() as tasks,
+            ):
+                stopped = tasks.create_task(node.stopped())
+                await asyncio.wait([stopped, reached], return_when=asyncio.FIRST_COMPLETED)
+                is_stopping.set()
+                await node.stop()
+        except PartialResultError:  # a rollback or a lower limit has cost it steps
+            has_raised = True
+        assert has_raised == bool((node.status()["progress"] or {}).get("is_partial"))
         return node.status()
 
     def exported(self, *options):

@@ -271,6 +271,10 @@ def fit_with_writing_hooks(loops, tmp_path, fit, order):
             if len(shown) < 35:  # well before the last step
                 net.edited.data += 1
                 shown.append(callback.swarm._session.loop._shown is not None)
+            else:  # the mean takes in the last edits only over further exchanges
+                for _ in range(3):
+                    step(other, peer)
+                    peer.sync()
 
     plain = fit(tmp_path / "plain", lambda hooks: [hooks], hook)
     joined = fit(tmp_path / "joined", lambda hooks: [callback, hooks][::order], hook)

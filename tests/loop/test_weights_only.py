@@ -17,7 +17,8 @@ def test_a_checkpoint_in_mid_run_is_the_mean_and_not_the_trainers_own_model(loop
     def before_step(done):
         meet(callback.swarm)
         peer.weights = peer.swarm.mix({"w": peer.weights["w"] + [0, 1]})
-        peer.swarm.sync()
+        for _ in range(20):  # the mean spans 25 exchanges, and so about one step
+            peer.swarm.sync()
 
     fit_lightning(tmp_path, callback, before_step=before_step, weights_only=True)
     for step in (5, 10, 15):

@@ -67,17 +67,23 @@ def test_a_slow_line_is_found_although_its_member_is_late_now_and_then():
     assert {end["limited_by"] for _, end, _ in found.values()} == {"line"}
 
 
-def test_news_that_are_late_after_a_stall_are_nobodys_missing_steps(capsys, caplog):
+@pytest.mark.parametrize(
+    ("stall_s", "options", "blamed"), [(7, {}, set()), (9, {"wait_minutes": 0.03}, {"c"})]
+)
+def test_news_that_are_late_after_a_stall_are_nobodys_missing_steps(
+    stall_s, options, blamed, capsys, caplog
+):
+    """Even the one that stalls is named only once the run would no longer pause for it."""
     loops = Loops()
     for name in "abc":
         loops.host(name, 0.1)
     loops.host("b").latency_s = 0.3
-    scripts = [Script(name, wait_for=3) for name in "abc"]
+    scripts = [Script(name, wait_for=3, options=options) for name in "abc"]
 
     async def stall_c():
         await asyncio.sleep(4)
-        await stall(loops.host("c").context, 7)
+        await stall(loops.host("c").context, stall_s)
 
     play(loops, *scripts, meanwhile=stall_c)
     said = capsys.readouterr().err + caplog.text
-    assert set(re.findall(r"(\w) has taken no step", said)) == {"c"}
+    assert set(re.findall(r"(\w) has taken no step", said)) == blamed

@@ -11,7 +11,7 @@ import pytest
 
 from p2pfl.errors import PartialResultError
 from p2pfl.sim.threads import sleep
-from tests.loop.programs import Loops, join
+from tests.loop.programs import Loops, forget_earlier_joins, join
 from tests.tiers import slow_cases
 
 STEPS = 40
@@ -200,6 +200,7 @@ def test_arrays_keep_their_gain_after_a_restart():
     def twice():
         with pytest.raises(OSError):
             weight_of_signs("b", 150, fails_at=10)
+        forget_earlier_joins()
         sizes = np.random.default_rng(0).exponential(size=256).astype(np.float32)
         return weight_of_signs("b", 150, sizes=sizes)  # later steps do not show the optimizer
 

@@ -18,6 +18,7 @@ from p2pfl.cli.join import _write_report, join
 from p2pfl.cli.node import _with_next_step
 from p2pfl.cli.options import PARTIAL
 from p2pfl.cli.report_file import ReportFile
+from p2pfl.errors import PartialResultError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.products.join_page.results import result_of_training
 from p2pfl.products.tables.analytics.findings import Findings
@@ -223,9 +224,10 @@ async def joined_by(folder, invitation, **options):
 async def test_the_report_names_a_site_that_took_part_without_the_study(tmp_path):
     label = {"name": "state", "kind": "category", "classes": ["ill", "well"]}
     stack, north, old = await joined_by(tmp_path, invitation_to(label=label))
-    async with stack:
-        await until(lambda: north.node.state.mixes > 3 and old.node.state.mixes > 3)
-        report = await report_of(tmp_path, "north", north, old)
+    with pytest.raises(PartialResultError, match="south did not take part"):
+        async with stack:
+            await until(lambda: north.node.state.mixes > 3 and old.node.state.mixes > 3)
+            report = await report_of(tmp_path, "north", north, old)
     (alert,) = [alert for alert in alerts(report) if "study" in alert.title]
     assert alert.text.endswith("settings of its own: old.")
     site = checked(tmp_path, invitation_to(label=label))
