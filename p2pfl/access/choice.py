@@ -15,7 +15,7 @@ from pathlib import Path
 from p2pfl.access import files, nearby
 from p2pfl.access.files import Origin
 from p2pfl.access.nearby import Kept
-from p2pfl.access.ring import Ring
+from p2pfl.access.ring import Refusal, Ring
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import Access
@@ -160,7 +160,22 @@ def settle(config: DeviceConfig, choice: Choice, path: Path, *, is_paired: bool)
         is_users = choice.is_users or (is_kept and files.node_origin(path).is_users)
         if users and left and config.change_protection and left.knows(users.key):
             files.replace_users_ring(config.swarm, Ring.of(SwarmKey.new()), work)
-    return Origin(device=nearby.device_mark(config.swarm, path), work=work, is_users=is_users)
+    return Origin(
+        device=nearby.device_mark(config.swarm, path),
+        work=work,
+        is_users=is_users,
+        refusal=_known_refusal(ring, left, config.swarm, path),
+    )
+
+
+def _known_refusal(ring: Ring, left: Ring | None, swarm: str, path: Path) -> Refusal | None:
+    """Return the node's own; one that is new under its key is on no list, and takes another's."""
+    if left is not None and left.secret == ring.secret:
+        return files.node_origin(path).refusal
+    known = (
+        one.origin.refusal for one in nearby.kept_rings(path) if one.origin and one.is_of(swarm)
+    )
+    return next((one for one in known if one and one.holds_for("", ring.key)), None)
 
 
 def dispute_error(ring: Ring) -> ProtectionError:

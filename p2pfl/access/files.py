@@ -21,7 +21,7 @@ from pathlib import Path
 from filelock import FileLock
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from p2pfl.access.ring import RING_BYTES_MAX, Mark, Ring
+from p2pfl.access.ring import RING_BYTES_MAX, Mark, Refusal, Ring
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.credentials.keys import SwarmKey
@@ -43,6 +43,7 @@ class Origin(BaseModel):
         device: the mark of this user's nodes on this machine.
         work: the digest of what the key was made or given for; empty if the swarm has a name.
         is_users: the key was made or paired here, and so is meant for further nodes too.
+        refusal: the last one that a member has given it under its key.
     """
 
     model_config = ConfigDict(frozen=True, strict=True)
@@ -50,6 +51,7 @@ class Origin(BaseModel):
     device: Mark = ""
     work: Mark = ""
     is_users: bool = False
+    refusal: Refusal | None = None
 
 
 class _NodeFile(BaseModel):

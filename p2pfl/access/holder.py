@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from typing import Literal
 
-from p2pfl.access.ring import MEMBERS_MAX, LockOut, Member, Ring
+from p2pfl.access.ring import MEMBERS_MAX, LockOut, Member, Refusal, Ring
 from p2pfl.errors import PeerError, WireError
 from p2pfl.lan.credentials.keys import SwarmKey
 
@@ -29,6 +29,7 @@ class KeyHolder:
 
     Attributes:
         on_new_key: is called at once when the key has changed, to save and to use it.
+        refusal: see `Origin`.
     """
 
     def __init__(
@@ -37,7 +38,13 @@ class KeyHolder:
         self.me, self.own = me, own
         self.ring = ring.with_members({me: own})
         self.on_new_key: Callable[[], None] = lambda: None
+        self.refusal: Refusal | None = None
         self._new_key = new_key
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether it was refused its key's successor; who is left under that key may be a thief."""
+        return self.refusal is not None and self.refusal.holds_for(self.me, self.ring.key)
 
     def check(self, node: str, key: SwarmKey) -> None:
         """Raise `RefusedError` unless an id that has shown a key may have the ring."""

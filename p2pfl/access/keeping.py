@@ -61,11 +61,13 @@ class Keys:
     ) -> None:
         own = Member(name=config.name, device=origin.device, has_key=True)
         self.holder = KeyHolder(credentials.node, own, ring)
+        self.holder.refusal = origin.refusal
         self.codes = GivenCodes()
         self.refusal = _why_key_stays(config, is_study=is_study)
         self._credentials, self._swarm, self._path = credentials, config.swarm, path
         self._origin, self._key_file = origin, watched_path(config.key_file)
-        self._is_approved_key = is_study or bool(config.study) or config.roster is not None
+        self._is_study = is_study or bool(config.study)
+        self._is_approved_key = self._is_study or config.roster is not None
         self._under: dict[str, Credentials] = {}
         self._saved: Ring | None = None
         self._saving = threading.Lock()
@@ -155,7 +157,7 @@ class Keys:
 
     def is_withholding(self) -> bool:
         """Return whether a member has said that the key was replaced, so that no packet may go."""
-        return self.spreading.is_key_replaced
+        return self.holder.is_refused
 
     def _credentials_under(self, key: SwarmKey) -> Credentials:
         if key.tag not in self._under:
@@ -190,7 +192,7 @@ class Keys:
         if key is not None and not self.holder.ring.knows(key):
             if self._is_approved_key:
                 # what its sites have approved is checked at a start, and so is another key
-                self._failure = _has_other_key(path, key)
+                self._failure = _has_other_key(path, key, is_study=self._is_study)
                 return
             self.holder.replace_key(key)
             log.warning(
@@ -222,9 +224,10 @@ class Keys:
     def _save(self) -> None:
         """Any thread may call this; it always writes the latest ring."""
         with self._saving:
-            if (ring := self.holder.ring) != self._saved:
-                files.save_node_ring(self._path, ring, self._origin)
-                self._saved = ring
+            origin = self._origin.model_copy(update={"refusal": self.holder.refusal})
+            if (ring := self.holder.ring) != self._saved or origin != self._origin:
+                files.save_node_ring(self._path, ring, origin)
+                self._saved, self._origin = ring, origin
                 if ring.has_changed:
                     files.remember_change(self._swarm, ring)
                 files.update_users_ring(self._swarm, ring, self._origin)
@@ -264,13 +267,14 @@ class Keys:
         }
 
 
-def _has_other_key(path: Path, key: SwarmKey) -> ProtectionError:
+def _has_other_key(path: Path, key: SwarmKey, *, is_study: bool) -> ProtectionError:
     reason = (
         f"key file {path} now has the key {key.tag}, and a site of a study or a roster changes its "
         "key only at a start"
     )
+    invited = " with the invitation that has this key" if is_study else ""
     return ProtectionError(
-        f"{reason}. Start it again, once with --change-protection", reason=reason
+        f"{reason}. Start it again{invited}, once with --change-protection", reason=reason
     )
 
 

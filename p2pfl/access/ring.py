@@ -59,6 +59,19 @@ class LockOut(_Stored):
     is_settled: bool = False
 
 
+class Refusal(_Stored):
+    """A member has refused the id `node` the successor of the key with the tag `key`."""
+
+    why: Literal["locked out", "unlisted"]
+    key: Mark
+    node: _Hex
+    address: str
+
+    def holds_for(self, node: str, key: SwarmKey) -> bool:
+        """An id that is locked out may have shown the current key, which is good for another."""
+        return key.tag == self.key and (self.why == "unlisted" or node == self.node)
+
+
 class Ring(_Stored):
     """The content of keyring.json, which also travels between members.
 

@@ -22,7 +22,7 @@ import numpy as np
 
 from p2pfl.access.calls import NoRouteError
 from p2pfl.access.holder import KeyHolder, RefusedError
-from p2pfl.access.ring import Member, Ring
+from p2pfl.access.ring import Member, Refusal, Ring
 from p2pfl.core.limits import put_bounded
 from p2pfl.errors import PeerError, PeerForeign
 from p2pfl.lan.credentials.keys import SwarmKey
@@ -56,13 +56,10 @@ class Spreading:
 
     Attributes:
         unable: the ids that take no ring, since they run 0.17 or trust no other member.
-        is_key_replaced: a member has refused this node its present key's successor. Whoever is left
-            under that key may be the lost device, so the node then exchanges no packets.
     """
 
     def __init__(self, holder: KeyHolder, node: Node, call: Call, rng: np.random.Generator) -> None:
         self.unable: set[str] = set()
-        self.is_key_replaced = False
         self._holder, self._node, self._call, self._rng = holder, node, call, rng
         self._foreign: dict[str, None] = {}
         self._backoff: dict[str, tuple[float, float]] = {}
@@ -73,6 +70,8 @@ class Spreading:
         """Unlisted members that only others reach, as behind a NAT."""
         self._has_news = False
         self._wake = asyncio.Event()
+        if holder.refusal is not None and holder.is_refused:
+            self._warn_of_refusal(holder.refusal)
 
     def on_foreign(self, address: str) -> None:
         """Note an address at which a node answers under another key."""
@@ -83,7 +82,7 @@ class Spreading:
     def on_new_key(self) -> None:
         """Call everybody again, at once."""
         self._backoff.clear()
-        self._has_news, self.is_key_replaced = True, False
+        self._has_news = True
         self._node.recorder.warnings.pop("refused", None)
         self._wake.set()
 
@@ -210,11 +209,17 @@ class Spreading:
         if peer in self._holder.ring.members:
             self.unable.add(peer)
 
-    def _on_refusal(self, address: str, key: SwarmKey, refusal: RefusedError) -> None:
-        warnings = self._node.recorder.warnings
-        self.is_key_replaced |= refusal.why in _REFUSALS and key == self._holder.ring.key
-        if "refused" not in warnings and refusal.why in _REFUSALS:
-            warnings["refused"] = _REFUSALS[refusal.why].format(address=address, pair=_PAIR)
+    def _on_refusal(self, address: str, key: SwarmKey, error: RefusedError) -> None:
+        holder = self._holder
+        if error.why == "locked out" or error.why == "unlisted":
+            refusal = Refusal(why=error.why, key=key.tag, node=holder.me, address=address)
+            if key == holder.ring.key and not holder.is_refused:
+                holder.refusal = refusal
+            self._warn_of_refusal(refusal)
+
+    def _warn_of_refusal(self, refusal: Refusal) -> None:
+        if "refused" not in (warnings := self._node.recorder.warnings):
+            warnings["refused"] = _REFUSALS[refusal.why].format(address=refusal.address, pair=_PAIR)
             log.warning("%s", warnings["refused"])
 
     def _warn_of_unconfirmed(self) -> None:

@@ -6,18 +6,22 @@ import json
 import os
 import shutil
 import socket
+from dataclasses import replace
 
 import pytest
 
 from p2pfl.access import files, nearby
 from p2pfl.access.choice import work_of
-from p2pfl.access.ring import Member, Ring
+from p2pfl.access.ring import Member, Refusal, Ring
+from p2pfl.build import run_node
 from p2pfl.config import DeviceConfig, TableConfig
-from p2pfl.errors import ConfigError, StateError, TaskError
+from p2pfl.errors import ConfigError, ProtectionError, StateError, TaskError
 from p2pfl.lan.credentials.keys import SwarmKey
-from tests.access.devices import KEY, come_true, names
+from tests.access.devices import KEY, Devices, come_true, names
 from tests.cli.commands import written
 from tests.platforms import needs_posix
+from tests.products.roster.clinics import Clinics
+from tests.products.study.studies import invitation_to
 
 LATER = SwarmKey(bytes(range(1, 17)))
 
@@ -126,6 +130,20 @@ async def test_a_node_that_hears_of_a_later_key_stops_mixing_with_the_lost_devic
     await come_true(
         lambda: "thief" not in devices.sees("new") and "new" not in devices.sees("thief")
     )
+    for name in "new", "anna":
+        await devices.nodes[name].stop()
+    shutil.rmtree(devices.folder / "new" / "home")
+    for name in "new", "beside":  # no member is left to say so again
+        node = (await devices.start(name, "thief", on="new")).node
+        assert "was changed without this node" in devices.warnings(name)
+        await come_true(lambda node=node: node.state.age > 20)
+        assert not devices.sees(name) and not node.state.mixes
+
+
+def test_the_refusal_of_a_locked_out_id_does_not_hold_for_another_or_for_a_later_key():
+    refusal = Refusal(why="locked out", key=KEY.tag, node="a" * 32, address="")
+    assert refusal.holds_for("a" * 32, KEY)
+    assert not refusal.holds_for("b" * 32, KEY) and not refusal.holds_for("a" * 32, LATER)
 
 
 async def test_a_start_that_fails_after_pairing_goes_on_from_its_state_directory(devices):
@@ -216,3 +234,36 @@ async def test_a_running_node_takes_a_new_key_from_its_file(devices, fault_model
     await anna.stop()
     assert await key_after(devices, "anna", **options) == LATER
     assert await key_after(devices, "anna-2") == LATER, "a copy of the old file"
+
+
+@pytest.mark.slow
+async def test_a_site_of_a_roster_stops_at_a_new_key_and_takes_it_as_it_says(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfl.access.keeping._TICK_S", 0.02)
+    clinics, file = Clinics(tmp_path, monkeypatch), written(tmp_path / "swarm.key", KEY.text)
+    options = {"has_key": False, "key_file": file}
+    with pytest.raises(ProtectionError, match=f"{LATER.tag}.* once with --change-protection"):
+        async with run_node(clinics.prepare(**options)) as north:
+            file.write_text(LATER.text)
+            await north.stopped()
+    assert files.node_ring(tmp_path / "north").key == KEY
+    with pytest.raises(ProtectionError):
+        await clinics.start_once(**options)
+    await clinics.start_once(change_protection=True, **options)
+    assert files.node_ring(tmp_path / "north").key == LATER
+
+
+@pytest.mark.slow
+async def test_the_relay_of_a_study_stops_at_a_new_key_and_takes_it_as_it_says(
+    devices, monkeypatch
+):
+    monkeypatch.setattr("p2pfl.access.keeping._TICK_S", 0.02)
+    invitation = invitation_to()
+    file = written(devices.folder / "swarm.key", invitation.key.text)
+    options = {"task": None, "no_data": True, "swarm": None, "key_file": file}
+    with pytest.raises(ProtectionError, match="with the invitation that has this key"):
+        async with Devices(devices.folder) as relays:
+            relay = await relays.start("relay", join=invitation.text, **options)
+            file.write_text(LATER.text)
+            await relay.stopped()
+    later = replace(invitation, key=LATER).text
+    assert await key_after(devices, "relay", join=later, change_protection=True, **options) == LATER
