@@ -19,12 +19,13 @@ from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import config_from_options, state_path
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.build.saving import check_saved
-from p2pfl.errors import ConfigError, PartialResultError, SaveError, lack_of_memory, memory_errors
+from p2pfl.errors import ConfigError, SaveError, lack_of_memory, memory_errors
 from p2pfl.learning.task.task_loader import name_in_memory
 from p2pfl.machine.worker import StartGate, background
 from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Discovery, Learner, PeerAnnouncement
+from p2pfl.support.exit_status import partial_result
 from p2pfl.support.pinned import pin_package
 from p2pfl.support.spool import spool_unconfigured_logging
 
@@ -295,7 +296,7 @@ async def start_node(
     async with node_from_options(given) as node:
         yield node
     if has_partial_end(node):
-        raise PartialResultError(node.status()["progress"]["text"])
+        raise partial_result(node.status()["progress"]["text"])
 
 
 def has_partial_end(running: RunningNode) -> bool:

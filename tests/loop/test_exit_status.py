@@ -3,6 +3,7 @@
 import asyncio
 import subprocess
 import sys
+import threading
 from contextlib import suppress
 from dataclasses import replace
 
@@ -11,6 +12,7 @@ import pytest
 
 from p2pfl.errors import PartialResultError
 from p2pfl.loop.background.runtime import RUNTIME
+from p2pfl.support import exit_status
 from tests.loop.programs import Loops, join
 
 pytestmark = pytest.mark.slow
@@ -98,3 +100,42 @@ def test_a_real_process_gets_the_status_and_loses_nothing_by_it(worker, tmp_path
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (3, "an earlier handler has run\n"), done.stderr
     assert worker or (tmp_path / "log.txt").read_text() == "buffered"
+
+
+IN_A_THREAD = """
+import asyncio, threading, p2pfl
+
+async def train():
+    options = {"mdns": False, "bind": "127.0.0.1", "wait_minutes": 0.01, "state_dir": "node"}
+    async with p2pfl.start_node(task="digits-linear", members=2, cycles=2, **options) as node:
+        await node.stopped()
+
+thread = threading.Thread(target=asyncio.run, args=[train()])
+thread.start(), thread.join()
+"""
+
+
+def test_a_partial_result_that_ends_a_side_thread_gives_its_process_the_status(tmp_path):
+    command = [sys.executable, "-c", IN_A_THREAD]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert (done.returncode, "PartialResultError: " in done.stderr) == (3, True), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("ending", "statuses"),
+    [(None, []), (SystemExit(0), []), (SystemExit(1), [3]), (OSError(), [3])],
+)
+def test_a_side_thread_that_catches_it_decides_the_status(ending, statuses, monkeypatch):
+    def work():
+        try:
+            raise ExceptionGroup("tasks", [exit_status.partial_result("partial")])
+        except ExceptionGroup as group:
+            if ending is not None:
+                raise ending from group
+
+    given, reported = [], []
+    monkeypatch.setattr(exit_status, "replace_exit_status", given.append)
+    monkeypatch.setattr(threading, "excepthook", reported.append)
+    (thread := threading.Thread(target=work)).start()
+    thread.join()
+    assert (given, len(reported)) == (statuses, ending is not None)

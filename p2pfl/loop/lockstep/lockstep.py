@@ -24,7 +24,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.core.parameters.running_statistics import UNCORRECTED, StatisticsWatch
 from p2pfl.core.results.provenance import Provenance
-from p2pfl.errors import ConfigError, LearnerError, LockstepError, PartialResultError
+from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.lockstep import wording
 from p2pfl.lockstep.member import Member
 from p2pfl.lockstep.rules import coding
@@ -37,6 +37,7 @@ from p2pfl.loop.protocol import Checked, CloseCause, End, Loop
 from p2pfl.loop.script_model import ScriptModel
 from p2pfl.node.config_checks import idle_warnings, idle_without_epochs
 from p2pfl.ports import Evaluation
+from p2pfl.support.exit_status import partial_result
 from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
@@ -318,7 +319,7 @@ class LockstepLoop(Loop):
                 self._load()
             seal = self._member.seal if stays and cause != "exception" else None
             if seal is not None and seal.is_partial and self._thread.has_stored(seal):
-                raise PartialResultError(self._member.describe()["text"])
+                raise partial_result(self._member.describe()["text"])
 
     @property
     def _own(self) -> Note:

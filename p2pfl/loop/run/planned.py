@@ -13,7 +13,7 @@ from functools import partial
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
-from p2pfl.errors import PartialResultError, RunError
+from p2pfl.errors import RunError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
 from p2pfl.loop.protocol import Checked, CloseCause
@@ -25,6 +25,7 @@ from p2pfl.loop.run.place import Place
 from p2pfl.loop.script_model import ScriptModel
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
+from p2pfl.support.exit_status import partial_result
 from p2pfl.updates.rules.collectives.meetings import AFTER_END
 from p2pfl.updates.rules.plan.phases import Phase
 from p2pfl.updates.rules.plan.progress import DONE
@@ -254,7 +255,7 @@ class Lifecycle:
         doubt = ". ".join(filter(None, (last_words, run.status.remedy())))
         # a script whose disk has refused the model must get as far as saving it elsewhere
         if final and final.is_partial and self._thread.has_stored(final) and may_raise:
-            raise PartialResultError(doubt)
+            raise partial_result(doubt)
         if run.status.is_doubtful:
             self.news.alert(doubt)
         else:
