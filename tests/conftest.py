@@ -16,6 +16,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies
 
 from tests import timeouts
+from tests.docs import elsewhere
 from tests.tiers import further_combinations
 
 # several tests run at a time, and threads of numpy that wait for a core spin; before numpy starts
@@ -212,6 +213,7 @@ def plain_documents(monkeypatch):
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(_FrozenImports())
     config.pluginmanager.register(timeouts)
+    config.pluginmanager.register(elsewhere)
     if (worker := getattr(config, "workerinput", None)) and config.args == ["tests"]:
         number = int(worker["workerid"].removeprefix("gw"))
         config.pluginmanager.register(_StaggeredCollection(number / worker["workercount"] % 1))

@@ -62,7 +62,8 @@ async def test_sites_get_tables_and_a_model_and_keep_them_when_their_nodes_stop(
     assert float(east[3]) == pytest.approx(1 / fit["terms"][2]["odds_ratio"], abs=0.006)
 
     assert trained["scores"]["accuracy"] > 0.8
-    for source in ("model.safetensors", "south"):
+    printed("train", "east", "--question", 3, "--out", "again.safetensors")
+    for source in ("model.safetensors", "again.safetensors", "south"):
         assert json.loads(printed("report", source, "--json"))["model_id"] == trained["model_id"]
     predicted = [printed("predict", source, "east.csv") for source in ("model.safetensors", "east")]
     assert predicted[0] == predicted[1]

@@ -13,8 +13,6 @@ from tests.docs.reading import ROOT
 
 _MENTION = re.compile(r"(?:^|[`'\n]|: |  |or |try )p2pfl ([a-z][a-z-]+ [^`'\n]+)")
 _PROSE = re.compile(r"  |[,;.]( |$)| [|>] | \(")
-_OF_KEYS = re.compile(r"p2pfl/(access/|lan/credentials/|cli/(access|pair|trust)\.py)")
-"""These need other devices' codes and certificates, and the tests of keys run them."""
 _NOT_MESSAGES = "epilog", "help", "description"
 
 
@@ -44,7 +42,7 @@ def offers():
     for file in sorted((ROOT / "p2pfl").rglob("*.py")):
         source = file.read_text("utf-8")
         where = file.relative_to(ROOT).as_posix()
-        if _OF_KEYS.match(where) or not re.search(rf"p2pfl ({'|'.join(names)}) ", source):
+        if not re.search(rf"p2pfl ({'|'.join(names)}) ", source):
             continue
         for line, text in _texts(ast.parse(source)):
             for mention in _MENTION.findall(text) if "\b" not in text else ():

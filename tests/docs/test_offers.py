@@ -1,17 +1,18 @@
 """Every command that a message offers is whole, and a test runs the like.
 
 That is a command with the same name and at least the same options: in the manual, whose commands
-`test_commands.py` runs, or in `RUN` here, or in a test that `ELSEWHERE` names.
+`test_commands.py` runs, or in `RUN` here, or in a test that `elsewhere.py` watches.
 """
 
 import re
 import shutil
-from pathlib import Path
 
 import click
 import pytest
 
 from tests.cli.commands import output, written
+from tests.docs import plan
+from tests.docs.elsewhere import ELSEWHERE
 from tests.docs.offers import offers
 from tests.docs.playing import find_command
 from tests.docs.reading import ROOT, commands
@@ -30,17 +31,6 @@ RUN = [
     "key show --key-file swarm.key",
 ]
 """Run on the stored files of a release."""
-
-ELSEWHERE = {
-    "allow clara": "tests/integration/test_retire.py",
-    "page north --open": "tests/cli/test_page.py",
-    "roll-call north": "tests/integration/study_sums.py",
-    "join it.study north.csv --stay": "tests/page/test_join.py",
-    "train north --question 1 --out model.safetensors": "tests/cli/test_sums.py",
-    "cert revoke 3f2a91c0 --key-file admission.key": "tests/integration/test_keyed.py",
-    "backbones --text-model backbone --out folder": "tests/products/media/test_choice.py",
-}
-"""These need running nodes, certificates, or a model hub."""
 
 
 def words_of(text):
@@ -76,8 +66,9 @@ def test_an_offer_without_its_arguments_is_found():
 
 def test_a_test_runs_the_like_of_every_offer():
     lines = (text.partition(" | ")[0] for one in commands() for text in one.text.split(" && "))
-    documented = [line.removeprefix("p2pfl ") for line in lines if re.match(r"p2pfl \w", line)]
-    tried = [shape(line) for line in (*documented, *RUN, *ELSEWHERE)]
+    played = (line for line in lines if not plan.matching(line, {**plan.ELSEWHERE, **plan.PARSED}))
+    documented = [line.removeprefix("p2pfl ") for line in played if re.match(r"p2pfl \w", line)]
+    tried = [shape(line) for lines in (documented, RUN, *ELSEWHERE.values()) for line in lines]
 
     def is_tried(text):
         command, options = shape(text)
@@ -96,8 +87,7 @@ def test_an_offered_command_succeeds(line, tmp_path, monkeypatch):
     assert output(*line.split())
 
 
-@pytest.mark.parametrize(("line", "file"), ELSEWHERE.items())
-def test_the_named_test_has_the_command_and_its_options(line, file):
-    source = Path(ROOT, file).read_text("utf-8")
-    for word in (line.split()[0], *shape(line)[1]):
-        assert re.search(rf"""["' ]{word}["' ]""", source), word
+@pytest.mark.parametrize("test", ELSEWHERE)
+def test_the_test_that_runs_an_offer_exists(test):
+    file, name = test.split("::")
+    assert f"def {name}(" in (ROOT / file).read_text("utf-8")
