@@ -105,10 +105,12 @@ class Restoring:
         """Look at the model a last time, before weights of this age replace it."""
         if not self.origins.is_gossiping:
             return
-        if cause.is_peers_model and self._loses_training(age, cause):
+        is_given_up = cause is Cause.RESTORE and not age and self._is_trained()  # by a relay
+        if is_given_up or (cause.is_peers_model and self._loses_training(age, cause)):
             # nothing is copied, since the node goes on with other arrays
             model = self.keeper.results.model(*self.present())
             whose = "a restored model" if cause is Cause.PEERS_RESTORE else "a peer's model"
+            whose = "another experiment's model" if is_given_up else whose
             self.replacements.add(model, f"{whose} of age {steps_of(age):,}")
             self._spawn(self.flush(), name="replaced model")
         if not KEPT[cause].scores:

@@ -95,7 +95,7 @@ class Member:
         config, stored = self.config, self.results.sealed
         settings = self.learner.settings.encoded
         model = self.links.blobs.hold(self.state.x.view(np.uint8))
-        first = Beginning(0, 0, 0)
+        first, experiment = Beginning(0, 0, 0), self.links.rpc.experiments.own
         if self.state.age == 1:  # new weights have no age, and a higher one decides by itself
             first = beginning_of(self.learner.layout, self.state.x)
         own = Note(
@@ -112,7 +112,8 @@ class Member:
             run=max(config.stop.run_number, stored.provenance.run + 1 if stored else 1),
             position=Position(0, steps_of(self.state.age), model),
             adds=adds,
-            place=self.links.rpc.experiments.own.place,
+            place=experiment.place,
+            program=experiment.program_key if experiment.place else 0,
             loaded=first.loaded,
             loaded_mark=first.loaded_mark.to_bytes(8) if first.loaded_mark else b"",
         )

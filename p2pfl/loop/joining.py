@@ -77,14 +77,15 @@ def join(
     `Swarm.epochs` gives all members one schedule, one end and one model. A loop without it gossips,
     which is for training without an end, or in robust mode.
 
-    An unfinished run continues from the node's checkpoint. After a finished one, a new model in the
-    same process begins anew, as the next fold must, and a new process has to give `resume`.
+    An unfinished run continues from the node's checkpoint if it has the same rows or, where they
+    are not known, the same script and command line. After a finished one, a new model in the same
+    process begins anew, as the next fold must, and a new process has to give `resume`.
     The node saves and leaves when the program ends, or on `Swarm.close`. A second call with the
     same swarm and name replaces the first node.
 
     With `members`, the loops train in *lockstep*, for runs that must repeat exactly: `join` waits
     until all are there, `Swarm.step` waits at the end of each round, and all end with one model.
-    A lockstep starts from the weights in `model`, unless `resume` is True.
+    A lockstep starts from the weights in `model`, unless it has crashed or `resume` is True.
 
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
@@ -104,7 +105,7 @@ def join(
         resume: True continues from the node's checkpoint, False from the weights in `model`, which
             may then have other shapes than before.
         age: the local steps that those weights count for. Nodes whose model has less than a tenth
-            of that take it over.
+            of that take it over. All others average with them, so they must be of one training.
         result: "mean", "shared", "latest" or "best", in place of the choice of `Swarm.result`.
         members: how many loops train in lockstep; `wait_minutes` limits each wait for them.
         steps: the optimizer steps that this loop will take in the lockstep, from now on.
@@ -245,6 +246,7 @@ def join(
         age=age,
         next_run=config.stop.next_run,
         recipe=recipe_of(model, as_list(optimizer)),
+        program=RUNTIME.get().program((key, join)),
         has_stepped=model is None,
     )
     return Swarm(

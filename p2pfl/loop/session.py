@@ -205,7 +205,7 @@ class Session:
 
         async def note() -> None:
             tells = thread.node.config.tells_of_absences
-            thread.node.experiments.on_plan(self._origin.recipe, given.rows, tells=tells)
+            thread.node.experiments.on_plan(given.rows, tells=tells)
 
         thread.call(note)
 
@@ -256,8 +256,6 @@ class Session:
         if self.counter is not None:
             cause = self.counter.cause_to_close(cause)
         has_ended, is_partial = self._comes_to_its_end(cause), False
-        error = new_error(self.harmless_errors, is_at_exit=True)
-        has_failed = self.has_stepped and not isinstance(error, KeyboardInterrupt)
         self.harmless_errors = ()
         if has_ended and isinstance(self.loop, GossipLoop):
             self.learner.notes = {**self.learner.notes, ENDED: pack_json(has_ended)}
@@ -275,10 +273,9 @@ class Session:
                 self.runtime.earlier[self._identity] = Earlier(
                     self._member,
                     has_ended,
-                    self._origin.recipe,
                     experiments.own,
                     is_partial,
-                    has_failed,
+                    self.has_stepped,
                     self._has_other_rows,
                 )
             if self.loop.end == "partial" and not is_partial:

@@ -20,7 +20,7 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.replication.documents import Document
-from p2pfl.core.results.experiment import Experiment
+from p2pfl.core.results.experiment import Experiment, new_key
 from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
@@ -249,7 +249,8 @@ class Node:
         self._tasks = PeerTasks(self.recorder)
         self._spawn = self._tasks.spawn
         self._proofs = ProofQueue(evidence, executor, self._spawn)
-        experiment = first_experiment(learner, saved, node_id, incarnation, is_resumed=is_resumed)
+        key, tells = new_key(node_id, incarnation), config.tells_of_absences
+        experiment = first_experiment(learner, saved, key, is_resumed=is_resumed, tells=tells)
         self._build_peers(saved, experiment, signer, revocations, first_seq, home)
         self._build_exchanges()
         self._build_member_record(saved, models)

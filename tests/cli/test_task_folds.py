@@ -19,9 +19,10 @@ def test_data(): return x[held], y[held]
 
 @pytest.mark.slow
 def test_another_fold_is_refused_but_more_rows_resume(tmp_path):
-    def start(held, rows=400, swarm="first"):
+    def start(held, rows=400, swarm="first", options=""):
         (tmp_path / "task.py").write_text(TASK.format(rows=rows, held=held), "utf-8")
         words = f"node task.py --swarm {swarm} --state-dir {swarm} --cycles 2 --no-seal --no-mdns"
+        words += options
         command = [sys.executable, "-B", "-m", "p2pfl", *words.split(), "--bind", "127.0.0.1"]
         env = os.environ | {"XDG_STATE_HOME": str(tmp_path)}
         ended = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, check=False)
@@ -29,6 +30,7 @@ def test_another_fold_is_refused_but_more_rows_resume(tmp_path):
 
     assert not start([0, 1])
     assert "has trained on rows that the task now holds out" in start([2, 3])
-    assert not start([2, 3], swarm="second")
+    assert not start([2, 3], swarm="second", options=" --shard 1/2")
+    assert "now holds out" in start([0, 1], swarm="second", options=" --shard 1/2")
     assert not start([0])
     assert not start([0], rows=480)

@@ -64,7 +64,7 @@ CLAIMS = [
         extension: first
         """,
     ),
-    claim("a checksum of its loader", "weights", "extension: sources"),
+    claim("a checksum of its loader", "weights", "extension: sources Note: program programs"),
     claim("second moments", "second moments", "extension: moments"),
     claim(
         "name, address",

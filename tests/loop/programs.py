@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial, wraps
 
 import p2pfl
@@ -20,6 +21,16 @@ join = partial(p2pfl.join, "loop", name="any", quiet=True)
 def forget_earlier_joins():
     """Let the next `join` be that of a new process."""
     RUNTIME.get().earlier.clear()
+
+
+def started_with(arguments, program, *given, **options):
+    """Return a program that has this command line; a simulated one has none by itself."""
+
+    def started():
+        RUNTIME.set(replace(RUNTIME.get(), program=lambda _: (("command line", arguments),)))
+        return program(*given, **options)
+
+    return started
 
 
 def polling(condition):

@@ -5,7 +5,7 @@ import re
 import numpy as np
 import pytest
 
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.fleet.member_commands import deny
 from p2pfl.fleet.restore_command import restore
 from p2pfl.sim.threads import wait
@@ -108,12 +108,22 @@ def spoil(loops):
     return kept.saved.weights, spoilt, kept.id
 
 
+@virtually
+def test_a_restore_does_not_keep_a_new_model_from_beginning_anew(loops):
+    restore_at_stopped(loops, spoil(loops)[2])
+    with loops.join("a", 0 * FIRST, resume=False):
+        assert not node_of(loops, "a").state.x.any()
+
+
 @pytest.mark.parametrize("options", [{}, {"resume": False}], ids=str)
 @virtually
 def test_the_first_start_after_a_restore_goes_on_from_that_model(loops, caplog, options):
     good, spoilt, choice = spoil(loops)
     restore_at_stopped(loops, choice)
-    with loops.join("a", spoilt, **options):
+    if options:
+        with pytest.raises(StateError, match="resume=True for one start"):
+            loops.join("a", spoilt, **options)
+    with loops.join("a", spoilt, resume=True if options else None):
         np.testing.assert_array_equal(node_of(loops, "a").state.x, good)
     assert "goes on from the model of `p2pfl restore`" in caplog.text
     with loops.join("a", good + 1, **options):

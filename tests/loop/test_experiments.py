@@ -172,10 +172,10 @@ def test_a_trial_does_not_resume_a_pruned_one(loops):
         trial(0.1, KeyboardInterrupt)
         with pytest.raises(StateError, match=r"had lr 0\.1, which is now 0\.2"):
             trial(0.2, KeyError)
-        trial(0.1, KeyError)
-        with pytest.raises(StateError, match="left its last run before the end"):
-            trial(0.1, KeyError)
-        trial(0.1, KeyError, resume=True), trial(0.1, KeyError, resume=False)
+        for resume in (True, False):
+            with pytest.raises(StateError, match="left its last run before the end"):
+                trial(0.1, KeyError)
+            trial(0.1, KeyError, resume=resume)
 
     loops.together(a=search)
 

@@ -293,6 +293,57 @@ def test_models_that_were_trained_in_earlier_starts_are_not_averaged(loops):
     assert_all_have_one_draw(loops.play(script), firsts)
 
 
+NO_REPLACEMENTS = {
+    "robust": {"fault_model": "byzantine"},
+    "plain": {"gossip": {"staleness_rule": "plain"}},
+}
+OTHER_FIRSTS = {"new": drawn(1), "loaded": trained_apart(1)}
+
+
+@pytest.mark.parametrize("other", OTHER_FIRSTS)
+@pytest.mark.parametrize("mode", NO_REPLACEMENTS)
+def test_where_no_model_replaces_another_unrelated_ones_are_refused(loops, mode, other):
+    def member(name, first):
+        try:
+            return train(name, first, 60, pause_s=0.25, **NO_REPLACEMENTS[mode])
+        except RunError as refusal:
+            return str(refusal)
+
+    firsts = drawn(0), OTHER_FIRSTS[other]
+    ends = loops.together(a=partial(member, "a", firsts[0]), b=partial(member, "b", firsts[1]))
+    assert any(isinstance(end, str) and "give them the same seed" in end for end in ends)
+    for at, end in enumerate(ends):
+        assert isinstance(end, str) or sources_of(end, firsts) == {at}
+
+
+@pytest.mark.slow
+def test_in_robust_mode_one_members_word_stops_no_loop_that_has_others(loops):
+    firsts, options = [drawn(0), drawn(1)], {"pause_s": 0.25, "fault_model": "byzantine"}
+
+    def odd():
+        with pytest.raises(RunError, match="same seed"):
+            train("c", firsts[1], 60, **options)
+
+    a, b = (
+        partial(train, "a", firsts[0], 60, **options),
+        partial(train, "b", firsts[0], 50, 2, **options),
+    )
+    assert_all_have_one_draw(loops.together(a=a, b=b, c=odd)[:2], firsts)
+
+
+def test_a_run_by_steps_needs_no_seed_under_any_staleness_rule(loops):
+    def member(name, weights):
+        with join(weights, name=name, **NO_REPLACEMENTS["plain"]) as swarm:
+            sleep(1)
+            for _ in swarm.steps(10, wait_for=2):
+                weights = swarm.mix(weights + np.float32(1e-6))
+        return swarm.result()
+
+    firsts = drawn(0), drawn(1)
+    ends = loops.together(a=partial(member, "a", firsts[0]), b=partial(member, "b", firsts[1]))
+    assert_all_have_one_draw(ends, firsts)
+
+
 def test_a_run_keeps_the_earlier_training_that_another_members_model_replaces(loops, caplog):
     def again(name, first):
         with join(first.copy(), name=name, resume=True) as swarm:

@@ -300,18 +300,19 @@ def test_loss_kills_and_returns_end_in_one_model(seed):
     lockstep_fuzz.play(seed)
 
 
-def test_after_a_power_cut_at_all_members_they_can_go_on_from_a_checkpoint(loops, caplog):
+@pytest.mark.parametrize("resume", [None, True])
+def test_after_a_power_cut_at_all_members_they_go_on_from_a_checkpoint(loops, caplog, resume):
     async def story():
         runs = [run(loops, *one, checkpoint_every_s=0.1) for one in (("a", EAST), ("b", NORTH))]
         await kill_after_round(loops, "a", 4)
         loops.world.kill(loops.host("b"))
         await asyncio.gather(*runs)
         saved = loops.host("a").disk.newest.weights[:2].copy()
-        resumed = run(loops, "a", EAST, 10, resume=True), run(loops, "b", NORTH, 10)
+        resumed = run(loops, "a", EAST, 10, resume=resume), run(loops, "b", NORTH, 10)
         return saved, await asyncio.gather(*resumed)
 
     saved, outcomes = loops.play(story)
     assert_one_model(outcomes)
     assert min(saved) >= 10 * RATE
     assert min(outcomes[0].weights[:2] - saved) >= 9 * RATE
-    assert caplog.text.count("to go on from it, give all resume=True") == 1
+    assert caplog.text.count("this node has crashed in a lockstep") == (1 if resume else 2)

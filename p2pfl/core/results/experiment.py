@@ -7,7 +7,8 @@ A node that begins the next experiment remembers those of the last one as *left*
 peer that still has that model.
 
 A node that has lost its state remembers no key. So the model also says with which rows each member
-has trained it, by that member's name.
+has trained it, by that member's name; where the rows are not known, with which program. For a task
+it says which rows of which table are held out.
 """
 
 from __future__ import annotations
@@ -18,6 +19,9 @@ from hashlib import blake2b
 
 from p2pfl.errors import WireError
 
+type Facts = tuple[tuple[str, str], ...]
+"""Names and values, which a restart compares."""
+
 KEYS_MAX = 8
 """The lowest are kept, so that all members keep the same ones."""
 LEFT_MAX = 24
@@ -26,7 +30,7 @@ SOURCES_MAX = 32
 """The lowest are kept."""
 SPLIT_SAMPLE = 32
 UNKNOWN_ROWS = 0
-"""Stands for the rows of a loop that has not given its loader yet."""
+"""Stands for the rows of a loop that may yet give a loader; its other source is provisional."""
 _COUNT_MAX = 2**15 - 1
 _HEAD = struct.Struct("<QhhB")
 """The model's age, `place`, `loaded` or -1, and the number of keys."""
@@ -56,13 +60,23 @@ class Split:
     Attributes:
         table: a digest of its training and test rows together.
         held_out: the lowest hashes of the test rows, at most `SPLIT_SAMPLE`.
+        ranked: the same by the ranks of the values, which stay if each fold is scaled by itself.
     """
 
     table: str
     held_out: tuple[int, ...]
+    ranked: Split | None = None
+
+    @property
+    def sources(self) -> tuple[tuple[int, int], ...]:
+        """As those of an `Experiment`, with the table in place of a member's name."""
+        own = name_key(self.table), name_key(f"{self.table} {self.held_out}")
+        return own, *(self.ranked.sources if self.ranked else ())
 
     def tests_on_training_of(self, earlier: Split) -> bool:
         """Whether it holds out rows of the same table that the earlier one has trained on."""
+        if self.table != earlier.table and self.ranked and earlier.ranked:
+            return self.ranked.tests_on_training_of(earlier.ranked)
         is_whole = len(earlier.held_out) < SPLIT_SAMPLE
         compared = {one for one in self.held_out if is_whole or one <= earlier.held_out[-1]}
         return self.table == earlier.table and not compared <= set(earlier.held_out)
@@ -79,8 +93,9 @@ class Experiment:
             folds apart whose members have never met.
         loaded, loaded_mark, mark: of its first weights; see `Beginning`. If `loaded` is None, only
             its age counts.
-        sources: for each loader that has trained it, hashes of the member's name and of the rows.
-        recipe, rows: with which this node has planned its run; they are never sent.
+        sources: for each loop that has trained it, hashes of the member's name and of its rows or
+            its program; for tasks, see `Split.sources`.
+        recipe, program, rows: of this node's loop; they are never sent.
         split: of this node's task; it is never sent.
     """
 
@@ -91,9 +106,15 @@ class Experiment:
     loaded_mark: int = 0
     mark: int = 0
     sources: tuple[tuple[int, int], ...] = ()
-    recipe: tuple[tuple[str, str], ...] = ()
+    recipe: Facts = ()
+    program: Facts = ()
     rows: Rows | None = None
     split: Split | None = None
+
+    @property
+    def program_key(self) -> int:
+        """The hash that stands for `program`; 0 if that is not known."""
+        return name_key(repr(self.program)) if self.program else 0
 
     def has_met(self, other: Experiment) -> bool:
         """Whether the members of the two have met."""
@@ -116,9 +137,14 @@ class Experiment:
         cut = {max(one)[0] for one in (ours, theirs) if len(one) >= SOURCES_MAX}  # may lack some
         return (names[0] & names[1]) - names[2] - cut
 
+    @property
+    def undecided(self) -> set[int]:
+        """The names of the loops that have neither trained nor given a loader yet."""
+        return {name for name, rows in self.sources if rows == UNKNOWN_ROWS}
+
     def with_sources(self, *sources: tuple[int, int]) -> Experiment:
         """Return it as it is once these have trained it too."""
-        known = {one for one in (*self.sources, *sources) if one[1] != UNKNOWN_ROWS}
+        known = {*self.sources, *sources}
         return replace(self, sources=tuple(sorted(known)[:SOURCES_MAX]))
 
     def begun_as(self, other: Experiment) -> Experiment:
@@ -129,7 +155,9 @@ class Experiment:
         """Return it as it is once the members of both have met."""
         keys = tuple(sorted({*self.keys, *other.keys})[:KEYS_MAX])
         left = tuple(dict.fromkeys((*self.left, *other.left)))[:LEFT_MAX]
-        return replace(self.with_sources(*other.sources), keys=keys, left=left)
+        undecided = other.undecided
+        sources = (one for one in other.sources if one[0] not in undecided)
+        return replace(self.with_sources(*sources), keys=keys, left=left)
 
     def successor(self) -> Experiment:
         """Return the next experiment of the same node, which has no key yet."""
@@ -163,8 +191,8 @@ def pack_sources(experiment: Experiment) -> bytes:
 
 def _with_packed_sources(experiment: Experiment, data: bytes) -> Experiment:
     count, rest = divmod(len(data) - _MARK.size, _SOURCE.size)
-    if rest or not 0 <= count <= SOURCES_MAX + 1:
-        raise WireError(f"sources have {len(data)} bytes, expected up to {SOURCES_MAX + 1} of them")
+    if rest or not 0 <= count <= SOURCES_MAX + 2:
+        raise WireError(f"sources have {len(data)} bytes, expected up to {SOURCES_MAX + 2} of them")
     sources = tuple(_SOURCE.iter_unpack(data[_MARK.size :]))
     return replace(experiment, loaded_mark=_MARK.unpack_from(data)[0], sources=sources)
 

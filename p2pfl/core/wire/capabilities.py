@@ -67,6 +67,8 @@ class Capability(IntFlag):
     """Reads the extension `origin`; announced in gossip, but not in a study or robust mode."""
     EXPERIMENTS = 1 << 29
     """Reads the extension `experiment`; announced by nodes, but not by commands."""
+    SOURCES = 1 << 21
+    """Reads the extension `sources`, and a lockstep's notes from `place` on; as `EXPERIMENTS`."""
     DENIALS = 1 << 26
     """Reads the extension `denied`; announced where `RETIREMENTS` is."""
     LOW_RANK = 1 << 30
@@ -97,6 +99,7 @@ _OF_SOME = (
     | Capability.ORIGINS
     | Capability.DENIALS
     | Capability.EXPERIMENTS
+    | Capability.SOURCES
     | Capability.ROBUST
     | Capability.SEALS
     | EARLIER_EPOCHS

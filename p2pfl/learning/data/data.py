@@ -26,6 +26,9 @@ type Data = "Arrays | Loader"
 
 NO_SAMPLES: Arrays = np.zeros(0, np.float32), np.zeros(0, np.int64)
 _CHUNK_VALUES = 1 << 18
+_RANKS, _RANKED_COLUMNS = 64, 32
+_RANKED_MIN = 4
+"""With fewer columns that vary, the ranks of two tables might be equal by chance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,12 +224,16 @@ def digest_of(data: Data) -> str:
     return blake3(hashes.astype("<u8").tobytes()).hexdigest() if hashes.size else ""
 
 
+def _in_memory(data: Data) -> tuple[Sequence[NDArray[Any]], NDArray[np.intp] | slice]:
+    """Return the arrays that hold the samples, and their rows in these; none if there are none."""
+    arrays, rows = (data, slice(None)) if isinstance(data, tuple) else data.in_memory()
+    return () if is_empty(data) or any(one.dtype.hasobject for one in arrays) else arrays, rows
+
+
 def sorted_hashes(data: Data) -> NDArray[np.uint64]:
     """Return those of all rows; none unless the data are in memory."""
-    if is_empty(data):
-        return np.empty(0, np.uint64)
-    arrays, rows = (data, slice(None)) if isinstance(data, tuple) else data.in_memory()
-    if not arrays or any(one.dtype.hasobject for one in arrays):
+    arrays, rows = _in_memory(data)
+    if not arrays:
         return np.empty(0, np.uint64)
     hashes = np.sum([row_hashes(one, place) for place, one in enumerate(arrays)], axis=0)
     return np.sort(hashes[rows])
@@ -237,8 +244,40 @@ def split_of(train: Data, test: Data) -> Split | None:
     held_out = sorted_hashes(test)
     if not (held_out.size and (trained := sorted_hashes(train)).size):
         return None
+    ranked = None
+    if (ranks := _ranks(train, test)) is not None:
+        hashes = row_hashes(ranks, 0)
+        ranked = _split(hashes[: trained.size], hashes[trained.size :])
+    return _split(trained, held_out, ranked)
+
+
+def _split(
+    trained: NDArray[np.uint64], held_out: NDArray[np.uint64], ranked: Split | None = None
+) -> Split:
     table = blake3(np.sort(np.concatenate([trained, held_out])).astype("<u8").tobytes())
-    return Split(table.hexdigest(8), tuple(np.unique(held_out)[:SPLIT_SAMPLE].tolist()))
+    return Split(table.hexdigest(8), tuple(np.unique(held_out)[:SPLIT_SAMPLE].tolist()), ranked)
+
+
+def _ranks(*parts: Data) -> NDArray[np.uint8] | None:
+    """Return (n, k) ranks of some columns among all parts; so coarse that rounding leaves them."""
+    tables = []
+    for arrays, rows in map(_in_memory, parts):
+        flat = (one.reshape(len(one), -1) for one in arrays if one.dtype.kind in "biuf")
+        tables.append([c for one in flat for c in one[:, :: _stride(one)][rows].T])
+    if len(set(map(len, tables))) > 1:
+        return None
+    ranks = []
+    for pieces in zip(*tables, strict=True):
+        column = np.concatenate(pieces)
+        bounds = np.sort(column)[np.arange(1, _RANKS) * column.size // _RANKS]
+        if column.min() < column.max():
+            below, up_to = bounds.searchsorted(column), bounds.searchsorted(column, "right")
+            ranks.append((below + up_to).astype(np.uint8))
+    return np.stack(ranks, 1) if len(ranks) >= _RANKED_MIN else None
+
+
+def _stride(table: NDArray[Any]) -> int:
+    return int(table.shape[1]) // _RANKED_COLUMNS + 1
 
 
 def row_hashes(array: NDArray[Any], place: int) -> NDArray[np.uint64]:

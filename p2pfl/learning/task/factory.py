@@ -91,8 +91,8 @@ def build_learner(
     learner = parts.learner(train, seed, parts.model, mechanism)
     learner.task_digest = task.digest
     learner.data_digest = digest_of(train)
-    if task.path is not None and shard is None and mechanism is None:
-        learner.split = split_of(train, parts.test)
+    if task.path is not None and mechanism is None:
+        learner.split = split_of(parts.train, parts.test)  # the swarm trains on all shards
     is_split = parts.repeats_draws and not is_empty(train)
     if task.path is not None and (is_split or parts.generators.has_drawn):
         from p2pfl.learning.task.held_out import DrawnData

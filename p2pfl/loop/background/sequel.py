@@ -5,13 +5,12 @@ would have trained on its own test rows.
 
     the checkpoint's run                   the same process           a new process
     has ended                              begins anew                is refused
-    broke off by Ctrl-C or a crash         resumes, if alike          resumes, if alike
-    broke off by an exception              likewise, if it had rows   resumes, if alike
+    broke off                              resumes, if it had rows    resumes, if alike
     has ended partial                      is refused                 resumes, if alike
     broke off, and was a later experiment  is refused                 is refused
 
-*Alike* means with the same recipe, and with all the rows that its loader had. A checkpoint has both
-only from a run by epochs or steps, so a gossiping service resumes whatever has changed.
+*Alike* means with the same recipe, and with all the rows that its loader had. Where those are not
+known, it means the same program (`program.py`), so a service resumes however its data have changed.
 
 None of this concerns a model that still has the weights of that run: its program trains on.
 """
@@ -23,10 +22,8 @@ from dataclasses import dataclass
 from hashlib import blake2b
 from typing import Any
 
-from p2pfl.core.results.experiment import Experiment, Rows
+from p2pfl.core.results.experiment import Experiment, Facts, Rows
 from p2pfl.errors import StateError
-
-type Recipe = tuple[tuple[str, str], ...]
 
 ENDED = "ended"
 """The note in the last checkpoint of a gossiping loop that has come to its end."""
@@ -45,21 +42,19 @@ class Earlier:
         member: the names of the swarm and of the node.
         has_ended: the program has come to the end of that loop, without an exception.
         is_partial: it has, but the result was partial; it may try again, or turn to its next fold.
-        has_failed: it has left that loop in another way than by Ctrl-C, and has the same choice.
+        has_stepped: it has trained in that loop; if it has broken off, it has the same choice.
         has_other_rows: it was refused for its rows, when its model had the checkpoint's weights.
-        recipe: see `recipe_of`.
     """
 
     member: tuple[str, str]
     has_ended: bool
-    recipe: Recipe
     experiment: Experiment
     is_partial: bool = False
-    has_failed: bool = False
+    has_stepped: bool = False
     has_other_rows: bool = False
 
 
-def recipe_of(model: Any, optimizers: list[Any]) -> Recipe:
+def recipe_of(model: Any, optimizers: list[Any]) -> Facts:
     """Describe what a search would vary: the layers of a torch module, and its optimizers."""
     if not optimizers:
         return ()
@@ -78,9 +73,7 @@ def _settings(group: dict[str, Any]) -> dict[str, Any]:
     return settings | {"lr": group.get("initial_lr", group.get("lr"))}
 
 
-def begins_anew(
-    earlier: Earlier | None, recipe: Recipe, last: Experiment, *, has_ended: bool
-) -> bool:
+def begins_anew(earlier: Earlier | None, last: Experiment, *, has_ended: bool) -> bool:
     """Return whether a new model starts from its own weights, and not from the checkpoint.
 
     Args:
@@ -99,19 +92,36 @@ def begins_anew(
         raise later_experiment(last.place)
     if earlier is not None and earlier.is_partial:
         raise StateError(f"this program's last run has ended partial; {_CHOICE} with that run")
-    if change := _change(earlier.recipe if earlier else last.recipe, recipe):
-        raise StateError(
-            f"this node's last run has not ended, and had {change}; {_CHOICE} with that run"
-        )
-    if earlier is not None and earlier.has_failed and last.rows is None:
-        raise StateError(
-            "this program has left its last run before the end, and may now mean another, such as "
-            f"the next fold; {_CHOICE} with that run"
-        )
     return False
 
 
-def _change(before: Recipe, recipe: Recipe) -> str:
+def check_alike(earlier: Earlier | None, last: Experiment, recipe: Facts, program: Facts) -> None:
+    """Check that a start may go on unasked with an unfinished run, but for its loader's rows.
+
+    Raises:
+        StateError: it may mean another run.
+    """
+    if change := _change(last.recipe, recipe):
+        seen = f"this node's last run has not ended, and had {change}"
+    elif last.rows is not None:
+        return
+    elif earlier is not None and earlier.has_stepped:
+        seen = (
+            "this program has left its last run before the end, and may now mean another, such as "
+            "the next fold"
+        )
+    elif last.program and (changed := set(last.program) ^ set(program)):
+        name = next(one[0] for one in (*last.program, *program) if one in changed)
+        seen = (
+            f"this node's last run had another {name}, so it may have trained on other rows, as in "
+            "another fold"
+        )
+    else:
+        return
+    raise StateError(f"{seen}; {_CHOICE} with that run")
+
+
+def _change(before: Facts, recipe: Facts) -> str:
     """Name the first thing that was different before; empty if none is known."""
     now = dict(recipe)
     for name, was in before:
@@ -125,7 +135,7 @@ def other_rows(before: Rows, now: Rows | None) -> StateError:
     """Return the refusal to continue a run on a loader that lacks some of its rows."""
     seen = f"not all among these {now.count:,}" if now else "not known to be among these"
     return StateError(
-        f"this node's last run has not ended, and its {before.count:,} rows are {seen}, as in "
+        f"this node's last run would go on, but its {before.count:,} rows are {seen}, as in "
         f"another fold; {_NEW_MODEL} with that run"
     )
 
@@ -141,6 +151,14 @@ def later_experiment(place: int) -> StateError:
         f"this node's checkpoint is from experiment {place} of its program, such as a later fold, "
         "which has not ended; to begin anew, start all members with join(resume=False), or to go "
         "on, run that fold next, and give resume=True to it alone"
+    )
+
+
+def restored_model() -> StateError:
+    """Return the refusal of `resume=False` with weights that a restore may have discarded."""
+    return StateError(
+        "`p2pfl restore` has chosen this node's model, and resume=False would put the weights in "
+        "yours in its place; give join resume=True for one start, after which either is taken"
     )
 
 

@@ -68,6 +68,7 @@ def runtime_of(
         on_steps=take_steps,
         random_bytes=world.rng("secrets", host.place, host.starts).bytes,
         configure=_without_new_key,
+        program=lambda credentials: (),
     )
 
 

@@ -19,9 +19,9 @@ import numpy as np
 from p2pfl.core.generations import age_of, generation_of, leading_steps, steps_of
 from p2pfl.core.parameters import Layout, Vector, squared
 from p2pfl.core.parameters.initial import UNRELATED, Beginning, are_unrelated, beginning_of
-from p2pfl.core.results.experiment import LEFT_MAX, Experiment, Rows
+from p2pfl.core.results.experiment import LEFT_MAX, Experiment, Facts, Rows
 from p2pfl.core.results.listing import model_id
-from p2pfl.core.results.provenance import BEST, HISTORY, SHARED, Provenance
+from p2pfl.core.results.provenance import BEST, HISTORY, REPLACED, SHARED, Provenance
 from p2pfl.core.results.seal import OWN_WEIGHTS, TRAINED_BEFORE
 from p2pfl.core.update.schedule import are_alike
 from p2pfl.errors import ConfigError, SaveError
@@ -29,9 +29,10 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.sequel import (
     ENDED,
     Earlier,
-    Recipe,
     begins_anew,
+    check_alike,
     later_experiment,
+    restored_model,
     spoilt_model,
     unrelated_weights,
 )
@@ -58,6 +59,8 @@ _HEAD_START = 100
 """A peer with fewer steps has merely begun the same run a moment earlier."""
 _BEGAN = "began"
 """The note with `Learner.began_from`, for a run by epochs that goes on after a restart."""
+_FIRST = "first weights"
+"""In the recipe of a lockstep: a digest of loaded weights, and empty for new ones."""
 _GENERATION = "generation"
 """The note with that of the model from which the program last started, unless it was 0."""
 
@@ -72,7 +75,7 @@ class LoopStart:
         earlier: the last join of this process with the same state directory.
         left: the keys of the experiments that it has ended in other state directories.
         resume, age, next_run: as for `join`.
-        recipe: see `recipe_of`.
+        recipe, program: see `recipe_of` and `this_program`.
         has_stepped: the weights come from the first call of `Swarm.mix`, so they are never loaded.
 
     Attributes:
@@ -89,10 +92,11 @@ class LoopStart:
         resume: bool | None = None,
         age: int = 0,
         next_run: bool | None = None,
-        recipe: Recipe = (),
+        recipe: Facts = (),
+        program: Facts = (),
         has_stepped: bool = False,
     ) -> None:
-        self.recipe = recipe
+        self._recipe, self._program = recipe, program
         self.is_unfinished = False
         self.assumed_rows: Rows | None = None
         self._learner = learner
@@ -119,19 +123,37 @@ class LoopStart:
         if self._resume is IF_JOINT_RUN:
             self._resume = saved is not None and _is_in_joint_run(saved.provenance, models)
         start = self._choose(saved, models)
+        self._learner.experiment = self._described(self._learner.experiment or Experiment())
         self.is_unfinished = saved is not None and start is saved and not _has_ended(saved, models)
         if start is not None and (generation := generation_of(start.age)):
             self._learner.notes = {**self._learner.notes, _GENERATION: pack_json(generation)}
         return start
 
+    def _described(self, experiment: Experiment) -> Experiment:
+        return replace(experiment, recipe=self._recipe, program=self._program)
+
+    def _assume_alike(self, saved: Checkpoint, recipe: Facts = ()) -> None:
+        """Check what is known by now, before a start goes on from the checkpoint unasked."""
+        if saved.age and self._next_run is None:
+            last = _experiment_of(saved)
+            check_alike(self._earlier, last, recipe, self._program)
+            self.assumed_rows = last.rows
+
     def _follow_restore(self, saved: Checkpoint | None) -> None:
-        if saved is not None and saved.provenance.node_state.is_just_restored:
-            self._resume = True
-            log.warning(
-                "this start goes on from the model of `p2pfl restore`, age %d, and not from the "
-                "weights in your model",
-                steps_of(saved.age),
-            )
+        if saved is None or not saved.provenance.node_state.is_just_restored:
+            return
+        if self._resume is False and not self._age:  # with an age, a trainer resumes
+            if beginning_of(self._learner.layout, self._learner.initial()).loaded:
+                raise restored_model()
+            return
+        if self._resume is None and self._earlier is None:
+            self._assume_alike(saved)
+        self._resume = True
+        log.warning(
+            "this start goes on from the model of `p2pfl restore`, age %d, and not from the "
+            "weights in your model",
+            steps_of(saved.age),
+        )
 
     def _choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
         layout = self._learner.layout
@@ -174,11 +196,13 @@ class LoopStart:
             is_new = digest in known or self._has_stepped
             is_loaded = not is_new and self._has_trained_on(own, first, saved)
             is_anew = not is_loaded and self._begins_anew(saved, models)
-            if not (is_anew or is_loaded) and saved.age and self._next_run is None:
-                self.assumed_rows = _experiment_of(saved).rows
+            if not (is_anew or is_loaded):
+                self._assume_alike(saved, self._recipe)
             if not is_anew and (is_new or is_untrained):
                 return saved
             if not is_anew and (why := self._why_not_own(own, began, saved, models, is_loaded)):
+                if is_loaded and self._earlier is None:  # the file may be another fold's
+                    self._assume_alike(saved)
                 log.warning("%s", why)
                 return saved
         if is_anew:
@@ -201,7 +225,8 @@ class LoopStart:
         # after such a start, only the peers of the same fold can bring their model
         self._is_new_run = self._resume is False and not start.age and not is_anew
         if saved is not None and saved.age:
-            where = _keep(models, saved, is_only_copy=True)
+            is_continued = self._resume is not False or bool(self._age)
+            where = _keep(models, saved, is_only_copy=True, is_given_up=not is_continued)
             log.log(
                 logging.INFO if self._resume is False and not self._age else logging.WARNING,
                 "training goes on from the weights in your model, not from this node's checkpoint "
@@ -235,7 +260,7 @@ class LoopStart:
         if not saved.age:
             return self._earlier is not None and self._earlier.has_ended
         last, has_ended = _experiment_of(saved), _has_ended(saved, models)
-        return begins_anew(self._earlier, self.recipe, last, has_ended=has_ended)
+        return begins_anew(self._earlier, last, has_ended=has_ended)
 
     def _continued(self, saved: Checkpoint) -> Experiment:
         """Return the experiment of a start from the checkpoint.
@@ -245,6 +270,8 @@ class LoopStart:
         experiment = _experiment_of(saved)
         if not saved.age:  # no rows have trained it
             experiment = replace(experiment, sources=())
+        if self._resume and self.assumed_rows is None:
+            experiment = replace(experiment, rows=None)
         return replace(experiment, left=(), place=0) if self._resume else experiment
 
     def _own_experiment(
@@ -311,10 +338,11 @@ class LoopStart:
         return ""
 
     def choose_for_lockstep(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
-        """As `choose`; but a lockstep counts its steps from 0, so it resumes only if asked to.
+        """As `choose`; but a lockstep counts its steps from 0, so it resumes only after a crash.
 
         Raises:
-            StateError: the others may wait in a later fold, which this program's first would join.
+            StateError: the others may wait in a later fold, which this program's first would join;
+                or the node has crashed in a run that may be another.
         """
         self._follow_restore(saved)
         last = self._earlier.experiment.place if self._earlier else _experiment_of(saved).place
@@ -323,22 +351,37 @@ class LoopStart:
         if self._earlier is None and self._resume is None and last > 1 and not is_kept:
             raise later_experiment(last)
         start = self._lockstep_start(saved, models, is_kept=is_kept)
-        own = Experiment(place=last + 1 if self._earlier else 1)
+        own = self._described(Experiment(place=last + 1 if self._earlier else 1))
         if self._resume or self._age:  # it goes on with whichever fold the others are in
-            own = Experiment()
+            own = replace(own, place=0)
         return replace(start, provenance=start.provenance.with_node_state(experiment=own))
 
     def _lockstep_start(
         self, saved: Checkpoint | None, models: KeptModels, *, is_kept: bool
     ) -> Checkpoint:
-        if saved is not None and self._resume:
+        own = self._learner.initial()
+        is_loaded = bool(beginning_of(self._learner.layout, own).loaded)
+        first = _FIRST, blake2b(own.data, digest_size=8).hexdigest() if is_loaded else ""
+        self._recipe += (first,)
+        is_unasked = self._resume is None and not (self._age or self._earlier or is_kept)
+        has_crashed = is_unasked and saved is not None and saved.age > 1 and not saved.is_last
+        # other weights are from the program's own checkpoint, and 0.18 did not store the first
+        goes_on = has_crashed and first in _experiment_of(saved).recipe
+        if saved is not None and goes_on:
+            check_alike(None, _experiment_of(saved), self._recipe, self._program)
+            log.warning(
+                "this node has crashed in a lockstep. If all members have, they take all their "
+                "steps again, from its checkpoint of age %d or a later one; resume=False at all "
+                "of them begins anew",
+                steps_of(saved.age),
+            )
+        if saved is not None and (self._resume or goes_on):
             if saved.age and not is_kept:  # a peer's model may replace it
                 _keep(models, saved, is_only_copy=True)
             self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
             return saved
-        own = self._learner.initial()
         # all take the oldest model, so loaded weights must not tie with new ones
-        age = self._age or min(beginning_of(self._learner.layout, own).loaded, 1)
+        age = self._age or int(is_loaded)
         provenance = Provenance(models.now(), age, clock_at=models.today())
         start = Checkpoint(own, None, None, age, 0, 0, provenance=provenance)
         if not self._age:  # else a trainer resumes, and does not tell where its steps began
@@ -349,8 +392,8 @@ class LoopStart:
         if saved is None:
             return start
         if saved.age and not is_kept:
-            kept = _keep(models, saved, is_only_copy=True)
-            if kept and not (saved.is_last or self._age) and self._resume is None:
+            kept = _keep(models, saved, is_only_copy=True, is_given_up=not self._age)
+            if kept and has_crashed:
                 log.warning(
                     "this node has crashed, and its checkpoint of age %d is %s. If all members "
                     "have, they begin anew now; to go on from it, give all resume=True",
@@ -508,8 +551,13 @@ def _retire_best(models: KeptModels) -> None:
                 log.warning("the model `best` may still be one from before this start: %s", error)
 
 
-def _keep(models: KeptModels, model: Checkpoint, *, is_only_copy: bool = False) -> str:
+def _keep(
+    models: KeptModels, model: Checkpoint, *, is_only_copy: bool = False, is_given_up: bool = False
+) -> str:
     """Keep a model and say where; empty if that has failed.
+
+    Args:
+        is_given_up: no later model goes on from it, so it must outlast the history.
 
     Raises:
         SaveError: the disk refuses the only copy, which the next checkpoint would overwrite.
@@ -517,8 +565,12 @@ def _keep(models: KeptModels, model: Checkpoint, *, is_only_copy: bool = False) 
     if not model.provenance.at:  # release 0.1 did not store it
         model = replace(model, provenance=Provenance(0.0, model.age))
     name = model_id(model.provenance)
+    sealed = models.listing().sealed
+    is_sealed = sealed is not None and sealed.provenance.age == model.age
     try:
-        models.keep(model, HISTORY)
+        models.keep(
+            model, REPLACED if is_given_up and models.is_enabled and not is_sealed else HISTORY
+        )
     except OSError as error:
         if is_only_copy:
             raise SaveError(

@@ -2,23 +2,26 @@
 
     the peer                                              the two nodes
     is in another experiment (`core/results/experiment`)  do not mix
-    has a model that this name has trained on other rows  do not mix
+    has a model that this name has trained on other rows  do not mix; likewise by another program
+    is a task that holds out other rows of this table     do not mix
     began from other weights that may be trained too      do not mix, and the newer loop stops
     began from new weights, and has taken few steps       take the loaded ones, whose age is raised
     began from new weights, and has taken many            do not mix, and a loop that loaded stops
+
+Where no model replaces another, as in robust mode, loaded and new weights exclude each other too.
 
 A member without data follows the trainers. Once none of its experiment is left, it gives its model
 up for that of another. In a run by epochs it holds no model of its own, and serves any experiment.
 
 The extensions `experiment` and `sources` ride on all packets, but on the updates of such a run only
-until both ends agree. A swarm of tasks that load no weights sends none. Nor does a release up to
-0.17, which therefore mixes with no later fold, and with no loaded weights.
+until both ends agree. Tasks that load no weights and know no split send none. Nor does a release up
+to 0.17, which therefore mixes with no later fold, and with no loaded weights.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 
 import numpy as np
@@ -34,7 +37,6 @@ from p2pfl.core.results.experiment import (
     Experiment,
     Rows,
     name_key,
-    new_key,
     pack_experiment,
     pack_sources,
     unpack_experiment,
@@ -58,25 +60,32 @@ _PASSING_S = 3.0
 """Members change to their next fold at slightly different times, which needs no warning."""
 _FIRST_STEPS = 100
 """A model with no more steps is a newcomer's, whatever the peer's has."""
+_ROBUST_WAIT_S = 10.0
+"""In robust mode, an honest peer has so long to show that the first one's word was false."""
+_ONE_LOADED = "only one began from weights that look trained, and here none replaces another"
 _JOIN_IT = "start the one that came later with join(resume=True)"
 
 
 def first_experiment(
-    learner: Learner, saved: Checkpoint, node: str, incarnation: int, *, is_resumed: bool
+    learner: Learner, saved: Checkpoint, key: int, *, is_resumed: bool, tells: bool
 ) -> Experiment:
     """Return the experiment in which a node starts.
+
+    Args:
+        key: for one that begins with this start.
+        tells: peers may learn a hash of a task's split.
 
     Raises:
         StateError: a task tests on rows that its checkpoint has trained on.
     """
     if (chosen := learner.experiment) is not None:
-        return replace(chosen, keys=chosen.keys or (new_key(node, incarnation),))
-    split = learner.split
+        return replace(chosen, keys=chosen.keys or (key,))
+    split, last = learner.split, saved.provenance.node_state.experiment or Experiment()
     if learner.task_digest and learner.has_data and not is_resumed:
-        first = beginning_of(learner.layout, saved.weights)
-        return Experiment(loaded=first.loaded, loaded_mark=first.loaded_mark, split=split)
-    last = saved.provenance.node_state.experiment or Experiment()
-    if split and last.split and steps_of(saved.age) > 1 and split.tests_on_training_of(last.split):
+        last = Experiment(**beginning_of(learner.layout, saved.weights)._asdict())
+    if split and not (last.split and steps_of(saved.age) > 1):
+        last = replace(last, keys=last.keys or (key,), sources=split.sources if tells else ())
+    elif split and last.split and split.tests_on_training_of(last.split):
         raise StateError(
             "the checkpoint has trained on rows that the task now holds out, as in another fold; "
             "undo that change, or give each fold its own --swarm and --state-dir"
@@ -102,6 +111,7 @@ class _Peer:
     age: int = 0
     sources: bytes = b""
     states_none: bool = False
+    reads_sources: bool = False
     has_data: bool = True
     is_in_run: bool = False
     raises: int = 0
@@ -133,33 +143,45 @@ class Experiments:
     def __post_init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
         self._is_in_run = self._waits_for_members = False
-        is_new = bool(self.own.place) and not self.own.sources and not self.state.age
-        self._steps_without_rows = self.state.own_steps if is_new and self.learner.is_loop else -1
+        self._began_at, self._name_key = self.clock(), name_key(self.name)
+        is_new_loop = self.own.keys and self.own.place and self.learner.is_loop
+        self._undecided_at = self.state.own_steps if is_new_loop else None
         self.state.before_replacement.append(self._before_replacement)
 
     def on_run(self, members: int) -> None:
         """Take note of a run by epochs. Members that wait for each other stay in step."""
         self._is_in_run, self._waits_for_members = True, members > 1
 
-    def on_plan(
-        self, recipe: tuple[tuple[str, str], ...], rows: Rows | None, *, tells: bool
-    ) -> None:
+    @property
+    def can_replace(self) -> bool:
+        """Whether a model that is far behind a peer's is replaced on that peer's word."""
+        return self.state.robust is None and self.state.staleness.catch_up_ratio > 0
+
+    def on_plan(self, rows: Rows | None, *, tells: bool) -> None:
         """Take note of what a loop trains with in its run.
 
         Args:
             tells: peers may learn a hash of the rows.
         """
-        own, name = replace(self.own, recipe=recipe, rows=rows), name_key(self.name)
+        self.own = replace(self.own, rows=rows)
+        self._decide(name_key(f"{self._name_key} {rows.digest}") if rows and tells else None)
+
+    def _decide(self, rows: int | None = None) -> None:
+        """Count this loop among the sources, by its program if its rows are not to be told."""
+        own, name = self.own, self._name_key
+        source, self._undecided_at = own.program_key if rows is None else rows, None
         # a program that asks to go on takes the model, whatever rows it had before
-        if rows and tells and (own.place or any(one == name for one, _ in own.sources)):
-            own = own.with_sources((name, name_key(f"{name} {rows.digest}")))
-        self.own, self._steps_without_rows = own, -1
+        if source and (own.place or any(one == name for one, _ in own.sources)):
+            self.own = own.with_sources((name, source))
 
     def _stated(self) -> Experiment:
         """A new loop may yet give a loader, and must take no model of other rows until then."""
-        if self.state.own_steps != self._steps_without_rows:
+        if self._undecided_at not in (None, self.state.own_steps):
+            self._decide()
+        if self._undecided_at is None:
             return self.own
-        return replace(self.own, sources=(*self.own.sources, (name_key(self.name), UNKNOWN_ROWS)))
+        unknown = {(self._name_key, one) for one in (UNKNOWN_ROWS, self.own.program_key)}
+        return replace(self.own, sources=(*self.own.sources, *sorted(unknown)))
 
     def _is_other(self, peer: _Peer) -> bool:
         """Whether a peer is in another experiment; those that wait for each other are in step."""
@@ -170,9 +192,10 @@ class Experiments:
 
     def _with_other_rows(self, peer: _Peer) -> set[int]:
         """Return the names that have trained one of the two models, but on other rows."""
-        if not (peer.experiment and peer.experiment.sources and (self.state.age or peer.age)):
+        has_begun = self.state.age or peer.age or self.own.split
+        if not (peer.experiment and peer.experiment.sources and has_begun):
             return set()
-        namesakes = {name_key(self.name)} if peer.name == printable(self.name) else set()
+        namesakes = {self._name_key} if peer.name == printable(self.name) else set()
         return self._stated().with_other_rows(peer.experiment) - namesakes
 
     # --- packets ----------------------------------------------------------------------------------
@@ -191,7 +214,8 @@ class Experiments:
         stated = self._stated()
         found = {_EXTENSION: pack_experiment(stated, self.state.age)}
         is_known = isinstance(body, Exchange | Flow) and theirs and own.has_met(theirs)
-        if (not is_known or self.differs(peer)) and (data := pack_sources(stated)):
+        is_due = known.reads_sources and (not is_known or self.differs(peer))
+        if is_due and (data := pack_sources(stated)):
             found[_SOURCES_EXTENSION] = data
         return found
 
@@ -202,6 +226,7 @@ class Experiments:
             peer = _Peer(packet.incarnation, printable(packet.name))
             put_bounded(self._peers, packet.sender, peer, self.limit, self.table.kept)
         peer.states_none = not packet.capabilities & Capability.EXPERIMENTS.value
+        peer.reads_sources = bool(packet.capabilities & Capability.SOURCES.value)
         data = packet.extensions.get(_EXTENSION)
         if data is None and peer.experiment is None and not (self.own.keys or self.own.loaded):
             return
@@ -221,7 +246,9 @@ class Experiments:
 
     def _follow(self, node: str, peer: _Peer, theirs: Experiment) -> None:
         is_host = not self.learner.has_data
-        if self._is_other(peer):
+        if self.learner.is_loop and not self.own.place and self._with_other_rows(peer):
+            self._take_own_sources(theirs)
+        if self._is_other(peer) or self._with_other_rows(peer) - theirs.undecided:
             if not (is_host and peer.has_data) or self.own.has_left(theirs) or self._is_used(node):
                 return
             self._give_up_model(peer)
@@ -233,7 +260,11 @@ class Experiments:
             what = f"your model and that of {peer.name} began from unrelated weights"
             self.refuse(f"{what}, which may both be trained", peer.age)
             return
-        self._merge(theirs)
+        if self._cannot_settle(peer):
+            if self.state.age:  # or it may yet begin a run by epochs, which can
+                self.refuse(f"of your model and that of {peer.name}, {_ONE_LOADED}", peer.age)
+            return
+        self._merge(theirs if peer.has_data or not self._is_in_run else replace(theirs, sources=()))
         if not self._is_contested(peer):
             return
         if self._leads(peer):
@@ -241,17 +272,32 @@ class Experiments:
         elif self._takes_first_model_of(peer):
             self.own = self.own.begun_as(theirs)
 
-    def refuse(self, seen: str, peers_age: int = 0) -> None:
-        """Stop a loop whose model excludes a peer's, unless it has been here far longer."""
-        steps = steps_of(self.state.age)
-        if self.learner.is_loop and steps <= max(2 * steps_of(peers_age), _FIRST_STEPS):
+    def _take_own_sources(self, theirs: Experiment) -> None:
+        """A program that asks to go on accepts whatever its name has trained a model with."""
+        if self._name_key not in theirs.undecided:
+            own = (one for one in theirs.sources if one[0] == self._name_key)
+            self.own = self.own.with_sources(*own)
+
+    def refuse(
+        self, seen: str, peers_age: int = 0, differs: Callable[[str], bool] | None = None
+    ) -> None:
+        """Stop a loop whose model excludes a peer's, unless it has been here far longer.
+
+        Args:
+            differs: whether a member is apart for this reason, if not by `differs`.
+        """
+        state = self.state
+        if state.robust is None:
+            is_due = steps_of(state.age) <= max(2 * steps_of(peers_age), _FIRST_STEPS)
+        else:  # a liar must not stop a loop that has anybody else
+            is_due = not state.mixes and self.clock() - self._began_at >= _ROBUST_WAIT_S
+            is_due = is_due and all(map(differs or self.differs, self.table.trainers()))
+        if self.learner.is_loop and is_due:
             self.refusal = f"{seen}; {SAME_START}, and start again with join(resume=False)"
 
     def _merge(self, theirs: Experiment) -> None:
         if self.state.robust is not None:  # a liar must not part this node from the others
             theirs = replace(theirs, left=(), sources=())
-        if not self.learner.has_data:  # it would pass them on to the next fold
-            theirs = replace(theirs, sources=())
         self.own = self.own.merged(theirs)
 
     def _before_replacement(self, age: int, cause: Cause) -> None:
@@ -264,7 +310,8 @@ class Experiments:
         if cause.is_peers_model and offers:
             _, _, theirs = min(offers)
             self._merge(theirs)
-            self.own = self.own.begun_as(theirs)
+            if self.state.robust is None:  # a liar must not choose what it began from
+                self.own = self.own.begun_as(theirs)
             if not self.learner.has_data:
                 self.own = replace(self.own, place=theirs.place)
 
@@ -273,9 +320,20 @@ class Experiments:
     def _has_loaded_other(self, peer: _Peer) -> bool:
         """Whether the two models began from unrelated weights, and neither from new ones."""
         theirs = peer.experiment.loaded_mark if peer.experiment else 0
-        if not are_unrelated(self.own.loaded_mark, theirs) or self.state.robust is not None:
+        if not are_unrelated(self.own.loaded_mark, theirs):
             return False
         return generation_of(self.state.age) == generation_of(peer.age)  # or a restore decides
+
+    def _cannot_settle(self, peer: _Peer) -> bool:
+        """Whether only one of the two has loaded weights, which cannot replace the other's."""
+        own, theirs = self.own, peer.experiment
+        if self.can_replace or self._is_in_run or theirs is None or own.has_met(theirs):
+            return False
+        if not (
+            (own.loaded_mark and theirs.loaded == 0) or (theirs.loaded_mark and own.loaded == 0)
+        ):
+            return False
+        return generation_of(self.state.age) == generation_of(peer.age)
 
     def _is_contested(self, peer: _Peer) -> bool:
         """Whether one of the two models began from weights that look more trained."""
@@ -283,10 +341,7 @@ class Experiments:
         theirs = peer.experiment.loaded if peer.experiment else None
         if ours is None or theirs is None or ours == theirs:
             return False
-        # in robust mode, nobody takes one member's word for its age; after a restore, that decides
-        if state.robust is not None or not state.staleness.catch_up_ratio:
-            return False
-        if generation_of(state.age) != generation_of(peer.age):
+        if not self.can_replace or generation_of(state.age) != generation_of(peer.age):
             return False
         # two checkpoints of one training may differ in their counts
         return not min(ours, theirs) or steps_of(self._ages(peer)[0]) <= SETTLING_STEPS
@@ -335,8 +390,9 @@ class Experiments:
         """Whether another trainer is here that may be in this node's experiment."""
         others = (self._peers.get(node) for node in self.table.trainers() if node != caller)
         return any(
-            one is not None and one.experiment is not None and not self.own.is_other(one.experiment)
+            not (self.own.is_other(one.experiment) or self._with_other_rows(one))
             for one in others
+            if one is not None and one.experiment is not None
         )
 
     def _give_up_model(self, peer: _Peer) -> None:
@@ -361,7 +417,7 @@ class Experiments:
             return bool(own.left or own.loaded or own.place > 1)
         if self._is_other(peer) or self._with_other_rows(peer):
             return True
-        return self._has_loaded_other(peer) or self._would_spoil(peer)
+        return self._has_loaded_other(peer) or self._cannot_settle(peer) or self._would_spoil(peer)
 
     def agreeing(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these peers without those that differ."""
@@ -400,15 +456,22 @@ class Experiments:
                 f"it is in experiment {theirs.place} of its program, such as a fold, and this node "
                 f"in experiment {own.place}. If they are meant to be one, {_JOIN_IT}"
             )
+        elif own.split and self._with_other_rows(peer) & {one for one, _ in own.split.sources}:
+            why = (
+                "it holds out other rows of the same table, as in another fold; give each fold its "
+                "own --swarm and --state-dir"
+            )
         elif names := self._with_other_rows(peer):
             known = (self.name, *(one.name for one in self._peers.values()))
             who = next((name for name in known if name_key(name) in names), "a member")
             why = (
-                f"{who} has other rows in one model than in the other, as in another fold. If they "
-                f"are meant to be one, {_JOIN_IT}"
+                f"{who} has other rows in one model than in the other, or another script or "
+                f"command line, as in another fold. If they are meant to be one, {_JOIN_IT}"
             )
         elif self._has_loaded_other(peer):
             why = f"both began from unrelated weights that may be trained; {SAME_START}"
+        elif self._cannot_settle(peer):
+            why = f"{_ONE_LOADED}; {SAME_START}"
         else:
             loaded, new = ("this node", "that one") if self._leads(peer) else ("it", "this node")
             why = (

@@ -6,8 +6,9 @@ do not mix. One of the two gives way: it takes the other's mark, and keeps an ag
 copied a model like any newcomer. A member without data takes the first mark that it hears of.
 
 A model that has trained for a while, or in an earlier start, is *settled*, and does not give way.
-Two such models stay apart, and the newer loop stops. A node without a mark, such as a task, whose
-draw the swarm's name seeds, mixes with all.
+Two such models stay apart, and the newer loop stops. Where no model replaces another, as in robust
+mode, all are settled. A node without a mark mixes with all. A task, whose draw the swarm's name
+seeds, states its mark only once it states an experiment.
 """
 
 from __future__ import annotations
@@ -98,8 +99,7 @@ class FirstWeights:
         self.on_wanted: Callable[[], None] = lambda: None
         self.has_loop_ended = False
         self._state, self._table, self._clock, self._limit = state, table, clock, limit
-        # in robust mode nobody takes one member's word, and some staleness rules never catch up
-        self._is_used = state.robust is None and state.staleness.catch_up_ratio > 0
+        self._is_used, self._can_replace = True, experiments.can_replace
         self._experiments = experiments
         self._is_resumed = state.age > 1  # with `age=1`, a program asks for the swarm's model
         self._told: dict[str, None] = {}
@@ -146,10 +146,11 @@ class FirstWeights:
         if self._state.catching_up.is_fetching or self._wanted is not None:
             return
         if own is None:
-            gives_way = bool(theirs.age) and not (self._has_data or self._state.age)
+            is_empty = not (self._has_data or self._state.age)
+            gives_way = bool(theirs.age) and is_empty and self._can_replace
         else:
             gives_way = are_unrelated(own.mark, theirs.mark) and own.gives_way_to(theirs)
-            if own.is_settled and theirs.is_settled and own.is_apart_from(theirs):
+            if own.is_settled and theirs.is_settled and self.differs(packet.sender):
                 self._stay_apart(packet, theirs)
         if not (gives_way and self.may_fetch(packet.sender)):
             return
@@ -159,13 +160,13 @@ class FirstWeights:
         self._wait_for(theirs.mark)
 
     def _stay_apart(self, packet: Packet, theirs: _Stated) -> None:
-        if not self.may_fetch(packet.sender):
-            return
+        if not (self.may_fetch(packet.sender) and (self._can_replace or self._state.age)):
+            return  # before its first step, a loop may yet begin a run by epochs
         seen = (
             f"this node's model has {steps_of(self._state.age):,} steps and that of "
             f"{printable(packet.name)} {theirs.age:,}, but from unrelated first weights"
         )
-        self._experiments.refuse(seen, theirs.age)
+        self._experiments.refuse(seen, theirs.age, self.differs)
         if not self._experiments.refusal and packet.sender not in self._told:
             put_bounded(self._told, packet.sender, None, self._limit)
             log.warning("%s, so the two do not mix; %s", seen, SAME_START)
@@ -175,6 +176,8 @@ class FirstWeights:
         theirs = self._peers.get(node)
         if theirs is None or (own := self._stated()) is None:
             return False
+        if not self._can_replace:
+            return are_unrelated(own.mark, theirs.mark)
         return own.is_apart_from(theirs)
 
     def tick(self, sources: Callable[[], Iterable[str]]) -> None:
@@ -196,9 +199,11 @@ class FirstWeights:
         mark, age = self._wanted or self._experiments.own.mark, self._state.age
         if not (mark and self._is_used) or generation_of(age):  # a restore decides for all
             return None
+        if self._has_data and not self._experiments.own.keys:
+            return None
         trained_s = self._clock() - self._began_at if age else 0.0
         has_settled = trained_s > (_SETTLING_S if age > SETTLING_STEPS else _LONGEST_S)
-        return _Stated(mark, age, has_settled or self._is_resumed)
+        return _Stated(mark, age, has_settled or self._is_resumed or not self._can_replace)
 
     def _take_mark(self, mark: int) -> None:
         self._experiments.own = replace(self._experiments.own, mark=mark)
@@ -227,7 +232,7 @@ class FirstWeights:
         elif not cause.is_peers_model:
             self._take_mark(0)
             self._is_resumed = False
-        elif self._experiments.own.mark:
+        elif self._stated() is not None and self._can_replace:
             # without a peer that has stated about this age, the model is from one without a mark
             stated = (one for node, one in self._peers.items() if not self.differs(node))
             near = [(abs(one.age - age), one.mark) for one in stated if age <= _OLDER * one.age]

@@ -12,6 +12,7 @@ from p2pfl.errors import WireError
 from p2pfl.lockstep.rules.arithmetic import factors, make_plan, steps_of_round
 from p2pfl.lockstep.rules.notes import Board, Note, Position, Term, Update, unpack_note
 from p2pfl.lockstep.rules.rounds import Add, Rounds
+from tests.sim import last_release
 
 A, B, C = (digit * 8 for digit in "abc")
 START = Position(0, 0, bytes(32), missed=(0, 0))
@@ -142,3 +143,12 @@ def test_a_blob_is_handed_out_only_when_it_was_wanted_and_has_its_digest():
     assert blobs.take(digest, 4, data[4:])
     assert blobs.get(digest).tobytes() == data.tobytes()
     assert blobs.moved_bytes == 10  # a peer that keeps sending wrong bytes is no progress
+
+
+def test_the_last_release_reads_our_notes_and_we_read_its():
+    if not last_release.is_available():
+        pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
+    older = last_release.module(last_release.LAST, "lockstep.rules.notes")
+    added = {"place": 2, "loaded": 3, "loaded_mark": bytes(8), "program": 4, "programs": (4, 5)}
+    read = older.unpack_note(pack(note(A, plan=PLAN, **added)))
+    assert unpack_note(pack(read)) == note(A, plan=PLAN)
