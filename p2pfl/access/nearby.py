@@ -121,8 +121,8 @@ def _swarm_in(state_dir: Path) -> str:
 
 
 def _is_ours(path: Path) -> bool:
-    if sys.platform == "win32" or not hasattr(os, "geteuid"):
-        return True
-    with suppress(OSError):
-        return path.lstat().st_uid == path.stat().st_uid == os.geteuid()
-    return False
+    if sys.platform != "win32" and hasattr(os, "geteuid"):
+        with suppress(OSError):
+            return path.lstat().st_uid == path.stat().st_uid == os.geteuid()
+        return False
+    return True
