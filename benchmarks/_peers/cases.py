@@ -1,4 +1,7 @@
-"""The cases of peers.py, each with settings for Flower. `--tune` looks for better ones."""
+"""The cases of peers.py, each with the settings for Flower that `--tune` finds.
+
+Those of distilgpt2 are not searched: the line carries only one round in its time.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +43,11 @@ class Run(NamedTuple):
 
 
 CASES = {
-    "convnet-20": Case("convnet", 20, Settings(2e-3, 4)),
+    "convnet-20": Case("convnet", 20, Settings(1e-3, 8, 0.5)),
     "convnet-100": Case("convnet", 100, Settings(2e-3, 2)),
     "convnet-1000": Case("convnet", 1000, Settings(2e-3, 1)),
-    "transformer-20": Case("transformer", 20, Settings(1e-3, 4, 0.5)),
-    "transformer-100": Case("transformer", 100, Settings(1e-3, 2, 0.5)),
+    "transformer-20": Case("transformer", 20, Settings(1e-3, 8, 0.5)),
+    "transformer-100": Case("transformer", 100, Settings(1e-3, 4, 0.5)),
     "transformer-1000": Case("transformer", 1000, Settings(1e-3, 2, 0.5)),
 }
 CASES["churn"] = CASES["convnet-100"]._replace(outages=(Outage(1, 0.15, 0.4), Outage(2, 0.5, 0.75)))
