@@ -168,6 +168,9 @@ class LoopProgram:
         first = np.zeros(LAYOUT.size, np.float32) if loaded is None else loaded
         self._is_ending = self._has_ended = False
         resume = False if insists or is_new else True if loaded is None else self.resume
+        saved = self._host.disk.newest
+        if saved is not None and saved.provenance.node_state.is_just_restored and resume is False:
+            resume = True  # as the refusal asks
         program = in_thread(self._main, first, resume)
         self._task = tasks.create_task(program, context=self._host.context.variables.copy())
         while self._host.node is None:  # noqa: ASYNC110

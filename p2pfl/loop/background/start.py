@@ -143,7 +143,8 @@ class LoopStart:
         if saved is None or not saved.provenance.node_state.is_just_restored:
             return
         if self._resume is False and not self._age:  # with an age, a trainer resumes
-            if beginning_of(self._learner.layout, self._learner.initial()).loaded:
+            layout, own = self._learner.layout, self._learner.initial()
+            if beginning_of(layout, own).loaded or are_related(layout, own, saved.weights):
                 raise restored_model()
             return
         if self._resume is None and self._earlier is None:
