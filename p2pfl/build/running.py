@@ -335,11 +335,17 @@ async def node_from_options(
                 )
             ready = replace(ready, discovery=discovery)
             node = await stack.enter_async_context(run_node(ready, wrap_transport))
-        node._task.add_done_callback(node._report_failure)
+        is_open = True
+
+        def report(task: asyncio.Task[str]) -> None:
+            if is_open:  # a callback that is already scheduled cannot be removed
+                node._report_failure(task)
+
+        node._task.add_done_callback(report)
         try:
             yield node
         finally:
-            node._task.remove_done_callback(node._report_failure)
+            is_open = False
             unreported_failures.pop(node, None)
 
 

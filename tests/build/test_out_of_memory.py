@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.build import running
 from p2pfl.errors import OutOfMemoryError
 from p2pfl.machine.worker import Worker
 from p2pfl.storage.checkpoint_file import newest
@@ -130,3 +131,16 @@ async def test_a_worker_starts_no_thread_later(monkeypatch):
         patch.setattr(threading.Thread, "start", exhaust)
         both = threading.Barrier(2)
         assert {*await asyncio.gather(worker(both.wait), worker(both.wait))} == {0, 1}
+
+
+@pytest.mark.slow
+async def test_a_failure_just_before_the_block_ends_is_raised_only_once(tmp_path, monkeypatch):
+    async def leave_as_it_fails():
+        async with start(tmp_path) as node:
+            monkeypatch.setattr("p2pfl.core.exchange.GossipState.apply", exhaust)
+            while not node._task.done():  # noqa: ASYNC110 (it must be ahead of the callbacks)
+                await asyncio.sleep(0)
+
+    with pytest.raises(OutOfMemoryError):
+        await leave_as_it_fails()
+    assert not running.unreported_failures
