@@ -195,7 +195,7 @@ bench: install  ## the main benchmarks of docs/benchmarks.md
 		--more-epochs 5 --seeds 551 552 553
 	@for script in recipes crowd skew harm baselines race departures privacy report_auc exchange footprint calls memory models simulator engines staleness; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
-	$(BIN)/python benchmarks/board.py --without stages
+	$(BIN)/python benchmarks/board.py --seeds 7101
 	$(BIN)/python benchmarks/sealing.py --from 8700
 	$(BIN)/python benchmarks/sums.py --from 200
 	$(BIN)/python benchmarks/absence.py --seed 100 --seeds 2
