@@ -151,7 +151,7 @@ def test_a_task_serves_the_statistics_of_all_even_of_a_column_that_is_constant_a
     data = {"train_data": (x, site), "test_data": (x, site), "owners": site, "batch_size": 32}
     task = SimpleNamespace(model=model, **data)
     nodes = Swarm(task, 2, partition="owners", compute={"step_s": 0.05}, node={"train": train})
-    nodes.run(10)
+    nodes.run(14)  # the correction begins after 5 s, and the served mean follows it slowly
     served = nodes.models["n1"]
     assert served["0.running_mean"] == pytest.approx([4, 0], abs=0.5)
     assert served["0.running_var"][0] ** 0.5 == pytest.approx(deviation, rel=0.1)
