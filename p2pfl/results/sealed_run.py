@@ -87,9 +87,7 @@ class SealedRun:
             resumed_run=saved.provenance.joint_run,
             has_crashed=not saved.is_last,
         )
-        self.capabilities: int = (
-            Capability.SEALS | Capability.TRAINERS | Capability.TRAINERS_OF_RUN
-        ).value
+        self.capabilities: int = (Capability.SEALS | Capability.TRAINERS).value
         self._node = node
         self.handlers: Handlers = {CopyModel: copies}
 

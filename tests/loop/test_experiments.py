@@ -13,7 +13,6 @@ from p2pfl.core.results.experiment import (
     pack_sources,
     unpack_experiment,
 )
-from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import PartialResultError, RunError, StateError, WireError
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import add_host
@@ -51,18 +50,6 @@ def in_turn(loops, *programs):
         return [await loops.run("a", one) for one in programs]
 
     return loops.play(script)
-
-
-def as_release_0_17(loops, name):
-    """Make a node state no experiment, and heed none."""
-
-    async def mute():
-        while (node := loops.host(name).node) is None:  # noqa: ASYNC110
-            await asyncio.sleep(0)
-        node.rpc.announced &= ~Capability.EXPERIMENTS.value
-        node.experiments.on_packet = lambda packet: None
-
-    return mute()
 
 
 @pytest.mark.parametrize("wait_for", [None, 1])
@@ -195,22 +182,19 @@ def test_the_members_of_a_cross_validation_mix_within_each_fold_only(loops, wait
         assert list(map(trained, results)) == [{(n, "a"), (n, "b")} for n in range(FOLDS)]
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_peer_that_still_has_the_finished_run_is_kept_apart(loops, caplog, is_old):
+def test_a_peer_that_still_has_the_finished_run_is_kept_apart(loops, caplog):
     async def first_then_next():
         await loops.run("a", partial(fold, "a", 0, 200))
         return await loops.run("a", partial(fold, "a", 1, 400, resume=False))
 
     async def script():
         slow = loops.run("b", partial(fold, "b", 0, 900))
-        old = [as_release_0_17(loops, "b")] if is_old else []
-        return await asyncio.gather(first_then_next(), slow, *old)
+        return await asyncio.gather(first_then_next(), slow)
 
-    a, b, *_ = loops.play(script)
+    a, b = loops.play(script)
     assert trained(a) == {(1, "a")}
     assert trained(b) == {(0, "a"), (0, "b")}
-    why = "its release does not say" if is_old else "it is still in an earlier experiment"
-    assert f"b does not mix with us: {why}" in caplog.text
+    assert "b does not mix with us: it is still in an earlier experiment" in caplog.text
 
 
 def test_folds_whose_members_have_never_met_are_kept_apart(loops, caplog):

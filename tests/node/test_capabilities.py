@@ -5,11 +5,13 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.core.wire.capabilities import ALL, Capability
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Probe
+from p2pfl.core.wire.releases import is_outdated_version
 from p2pfl.errors import UnknownMessageError
 from p2pfl.ports import PeerAnnouncement
 from tests.node.swarm import ManualDiscovery, TransportProxy, targets, virtual
+from tests.sim import last_release
 
 GREETING = {"greeting": b"hello"}
 
@@ -45,59 +47,57 @@ async def test_replies_of_a_later_release_do_not_suspend_a_peer(swarm, fault_mod
     assert not ours.trust.is_blocked(peer.id)
 
 
-def as_release(node, version):
-    read = node.status.read_fields
-    node.status.read_fields = lambda: read() | {"version": version}
+OF_0_17 = 0x7D4_8055
+"""The capabilities of a node of that release in plain gossip."""
 
 
-OUTDATED = {
-    "no capabilities": (lambda node: setattr(node.rpc, "announced", 0), "0.15 or earlier"),
-    "no denials": (
-        lambda node: setattr(node.rpc, "announced", ALL | Capability.RETIREMENTS.value),
-        "0.15 or earlier",
-    ),
-    "no version": (lambda node: as_release(node, None), "0.15 or earlier"),
-    "0.16": (lambda node: as_release(node, "0.16.0"), "0.16"),
-}
-
-
-@pytest.mark.parametrize(("outdate", "release"), OUTDATED.values(), ids=OUTDATED)
+@pytest.mark.parametrize("capabilities", [0, OF_0_17])
 @virtual
-async def test_an_outdated_node_is_left_out_and_named_once(swarm, caplog, outdate, release):
+async def test_an_outdated_node_is_left_out_and_named_once(swarm, caplog, capabilities):
     points = targets(3)
     first, second, old = swarm.start_all_averaging(points)
-    outdate(old)
+    old.rpc.announced = capabilities
     await asyncio.sleep(30)
     assert np.array_equal(old.state.x, points[2])
     for node in (first, second):
         assert node.state.x == pytest.approx(points[:2].mean(axis=0), abs=1e-3)
         assert old.id not in node.members.alive()
-    text = f"it runs p2pfl {release}, and must be upgraded to 0.17 or later"
+    text = "it runs an older p2pfl, and must be upgraded to 0.18 or later"
     assert [one.text for one in first.incompatible.others.values()] == [text]
     assert caplog.text.count(f"is left out: {text}") == 2
 
 
-@pytest.mark.parametrize("version", ["0.16.0", "0.17.0"])
 @virtual
-async def test_a_node_that_calls_by_address_gets_weights_only_once_its_release_is_known(
-    swarm, version
-):
+async def test_an_outdated_node_without_a_status_that_calls_by_address_gets_no_weights(swarm):
     points = targets(2)
     ours = swarm.start_averaging("a1", points[0], discovery=ManualDiscovery())
     given = ManualDiscovery(PeerAnnouncement((ours.transport.address,)))
-    caller = swarm.start_averaging("b2", points[1], discovery=given)
-    as_release(caller, version)
+    caller = swarm.start_averaging("b2", points[1], discovery=given, status={"enabled": False})
+    caller.rpc.announced = OF_0_17
     await asyncio.sleep(10)
-    assert bool(caller.state.mixes) == bool(ours.state.mixes) == (version == "0.17.0")
+    assert caller.id in ours.incompatible.outdated
+    assert not (caller.state.mixes or ours.state.mixes)
 
 
-@pytest.mark.parametrize("version", ["0.17.0", "0.100.1", "1.0.0rc1"])
 @virtual
-async def test_an_upgraded_node_is_taken_in(swarm, version):
+async def test_an_upgraded_node_is_taken_in(swarm):
     ours, other = swarm.start_all_averaging(targets(2))
-    as_release(other, "0.16.0")
+    upgraded, other.rpc.announced = other.rpc.announced, OF_0_17
     await asyncio.sleep(5)
-    as_release(other, version)
+    other.rpc.announced = upgraded
     await asyncio.sleep(60)
     assert ours.state.mixes
     assert not (ours.incompatible.others or ours.incompatible.outdated)
+
+
+def test_only_versions_before_the_oldest_are_outdated():
+    assert all(map(is_outdated_version, ["0.17.0", "0.2.0", "", None, 18]))
+    assert not any(map(is_outdated_version, ["0.18.0", "0.100.1", "1.0.0rc1"]))
+
+
+def test_no_bit_means_something_else_than_in_the_last_release():
+    if not last_release.is_available():
+        pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
+    theirs = last_release.module(last_release.LAST, "core.wire.capabilities").Capability
+    names = {one.value: one.name for one in theirs}
+    assert [one for one in Capability if names.get(one.value, one.name) != one.name] == []

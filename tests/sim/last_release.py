@@ -14,6 +14,7 @@ import tarfile
 from functools import cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
+from types import ModuleType
 
 COMMIT = "8d5f6b92"
 """Release 0.18.0."""
@@ -89,10 +90,17 @@ class _Importer:
         if _SHARED.match(inner):
             sys.modules[made.__name__] = module(TODAY, inner)
             return
-        source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
-        exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
+        _execute(file, made)
         if inner == "core.results.origin":  # its rules are its own, but a checkpoint holds this
             made.Origin = module(TODAY, inner).Origin
+        if inner == "node.peers.incompatible":  # it judges our packets by its own rule
+            made.releases = _execute(f"{TODAY}/core/wire/releases.py", ModuleType("releases"))
+
+
+def _execute(file, made):
+    source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
+    exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
+    return made
 
 
 def _renamed(found):

@@ -79,7 +79,7 @@ def test_a_member_of_an_earlier_release_is_refused_with_a_sentence(monkeypatch, 
         a=lambda: refused("a", RunError, "b cannot take part with an older p2pfl"),
         b=lambda: refused("b", RunError, "has not begun"),
     )
-    assert "it runs p2pfl 0.15 or earlier, and must be upgraded" in caplog.text
+    assert "it runs an older p2pfl, and must be upgraded" in caplog.text
 
 
 @pytest.mark.slow

@@ -91,9 +91,8 @@ def silent_peers(ours: StatusReply | None) -> list[str]:
 
 def release_checks(reply: StatusReply) -> Iterator[Check]:
     """Report a node whose status shows a release that is too old."""
-    release = releases.release_in(reply.status.get("version"))
-    if releases.is_outdated(release):
-        yield "outdated", {"who": _label(reply), "why": releases.upgrade_text(release)}
+    if releases.is_outdated_version(reply.status.get("version")):
+        yield "outdated", {"who": _label(reply), "why": releases.OUTDATED}
 
 
 def name_check(reply: StatusReply, name: str | None) -> Check | None:

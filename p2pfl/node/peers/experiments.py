@@ -14,8 +14,7 @@ A member without data follows the trainers. Once none of its experiment is left,
 up for that of another. In a run by epochs it holds no model of its own, and serves any experiment.
 
 The extensions `experiment` and `sources` ride on all packets, but on the updates of such a run only
-until both ends agree. Tasks that load no weights and know no split send none. Nor does a release up
-to 0.17, which therefore mixes with no later fold, and with no loaded weights.
+until both ends agree. Tasks that load no weights and know no split send none.
 """
 
 from __future__ import annotations
@@ -110,7 +109,7 @@ class _Peer:
     experiment: Experiment | None = None
     age: int = 0
     sources: bytes = b""
-    states_none: bool = False
+    is_command: bool = False
     reads_sources: bool = False
     has_data: bool = True
     is_in_run: bool = False
@@ -205,7 +204,7 @@ class Experiments:
         own, known = self.own, self._peers.get(peer)
         is_asked = request is not None and _EXTENSION in request.extensions
         theirs = known.experiment if known else None
-        if not (own.keys or own.loaded or theirs) or known is None or known.states_none:
+        if not (own.keys or own.loaded or theirs) or known is None or known.is_command:
             return {}
         if isinstance(body, ShareUpdates | SharedUpdates) and not is_asked:
             is_agreed = theirs and own.has_met(theirs) and not self._is_contested(known)
@@ -225,7 +224,7 @@ class Experiments:
         if peer is None or peer.incarnation != packet.incarnation:
             peer = _Peer(packet.incarnation, printable(packet.name))
             put_bounded(self._peers, packet.sender, peer, self.limit, self.table.kept)
-        peer.states_none = not packet.capabilities & Capability.EXPERIMENTS.value
+        peer.is_command = not packet.capabilities & Capability.EXPERIMENTS.value
         peer.reads_sources = bool(packet.capabilities & Capability.SOURCES.value)
         data = packet.extensions.get(_EXTENSION)
         if data is None and peer.experiment is None and not (self.own.keys or self.own.loaded):
@@ -411,7 +410,7 @@ class Experiments:
             self._is_in_run and not peer.has_data
         ):
             return False
-        if peer.states_none and not self.table.is_member(node):  # a command may fetch any model
+        if peer.is_command and not self.table.is_member(node):  # a command may fetch any model
             return False
         if peer.experiment is None:  # it answers this node's next packet with its statement
             return bool(own.left or own.loaded or own.place > 1)
@@ -432,7 +431,7 @@ class Experiments:
 
     def _tell_if_apart(self, packet: Packet, peer: _Peer) -> None:
         now = self.clock()
-        if not ((peer.experiment or peer.states_none) and self.differs(packet.sender)):
+        if not (peer.experiment and self.differs(packet.sender)):
             peer.apart_since = None
         elif peer.apart_since is None:
             peer.apart_since = now
@@ -443,9 +442,7 @@ class Experiments:
 
     def _sentence(self, peer: _Peer) -> str:
         own, theirs = self.own, peer.experiment or Experiment()
-        if peer.states_none:
-            why = "its release does not say what its model began from. Upgrade it"
-        elif own.has_left(theirs) or theirs.has_left(own):
+        if own.has_left(theirs) or theirs.has_left(own):
             where = "still in an earlier" if own.has_left(theirs) else "in a later"
             why = (
                 f"it is {where} experiment, such as another fold. If they are meant to be one, "

@@ -26,7 +26,6 @@ from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters.initial import SAME_START, are_unrelated
 from p2pfl.core.results.provenance import SETTLING_STEPS
-from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.node.peers.experiments import Experiments
 from p2pfl.ports import Clock, Learner
@@ -127,13 +126,10 @@ class FirstWeights:
 
     def extensions_for(self, peer: str, body: Body, request: Packet | None) -> dict[str, bytes]:
         """Return what a packet to a member is to carry; `request` is what `body` answers."""
-        if (own := self._stated()) is None:
+        own = self._stated()
+        if own is None or not (request or self._table.was_heard(peer)):
             return {}
-        if request is None:
-            is_read = self._table.supports(peer, Capability.EXPERIMENTS)
-        else:
-            is_read = bool(request.capabilities & Capability.EXPERIMENTS)
-        return {_EXTENSION: _FORMAT.pack(*own)} if is_read else {}
+        return {_EXTENSION: _FORMAT.pack(*own)}
 
     def on_packet(self, packet: Packet) -> None:
         """Read a packet, before it is decided whether its weights may be used."""

@@ -70,7 +70,6 @@ class Outdated(NamedTuple):
     incarnation: int
     name: str
     address: str
-    release: str
 
 
 @dataclass(kw_only=True)
@@ -90,7 +89,6 @@ class Incompatible:
         undescribed: addresses of peers with another model, which are yet to be asked for it.
         expects_other_layouts: the nodes are agreeing on a model, so another one is no mistake.
         outdated: the peers that must be upgraded, by id.
-        unchecked: the ids of new members that have only said hello, which tells no release.
     """
 
     me: str
@@ -110,7 +108,6 @@ class Incompatible:
     undescribed: dict[str, None] = field(default_factory=dict)
     expects_other_layouts: bool = False
     outdated: dict[str, Outdated] = field(default_factory=dict)
-    unchecked: dict[str, None] = field(default_factory=dict)
 
     @cached_property
     def description(self) -> bytes:
@@ -164,26 +161,17 @@ class Incompatible:
         self.recorder.notice("incompatible", text, address)
 
     def refuse_outdated(self, packet: Packet) -> Refused | None:
-        """Refuse a peer of our swarm whose release is too old, and warn once for each start.
-
-        Not every packet tells its sender's release, so what one has told holds for that start.
-        """
+        """Refuse a peer of our swarm whose release is too old, and warn once for each start."""
         if packet.swarm != self.swarm:
             return None
-        known, release = self.outdated.get(packet.sender), releases.release_of(packet)
-        if packet.recipient:
-            self.unchecked.pop(packet.sender, None)
-        elif packet.sender not in self.members.verified():
-            put_bounded(self.unchecked, packet.sender, None, self.limit)
-        if release is None and known is not None and known.incarnation == packet.incarnation:
-            release = known.release
-        if release is None or not releases.is_outdated(release):
+        known = self.outdated.get(packet.sender)
+        if not releases.is_outdated(packet.capabilities):
             if known is not None:
                 self.unmark((self.outdated.pop(packet.sender).address,))
             return None
-        peer = Outdated(packet.incarnation, printable(packet.name), packet.address, release)
+        peer = Outdated(packet.incarnation, printable(packet.name), packet.address)
         put_bounded(self.outdated, packet.sender, peer, self.limit)
-        text = releases.upgrade_text(release)
+        text = releases.OUTDATED
         other = IncompatiblePeer(Reason.VERSION, text, name=peer.name, fix=_UPGRADE_THERE)
         put_bounded(self.others, peer.address, other, self.limit)
         if known is None or known.incarnation != peer.incarnation:
@@ -192,10 +180,8 @@ class Incompatible:
         return Refused(Reason.VERSION, f"p2pfl on this device {releases.MUST_UPGRADE}")
 
     def of_fit_release(self, peers: tuple[str, ...]) -> tuple[str, ...]:
-        """Return these members without those that are outdated, or may turn out to be."""
-        if not (self.outdated or self.unchecked):
-            return peers
-        return tuple(one for one in peers if one not in self.outdated and one not in self.unchecked)
+        """Return these members without those that are outdated."""
+        return tuple(one for one in peers if one not in self.outdated) if self.outdated else peers
 
     def unmark(self, addresses: Iterable[str]) -> None:
         """Remove these addresses from the list."""

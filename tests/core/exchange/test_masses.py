@@ -27,7 +27,7 @@ def test_masses_are_the_rows_if_any_member_asks_for_that():
 
 
 def test_beside_a_member_without_masses_there_are_none():
-    masses = masses_beside(Capability.EXTENSIONS)
+    masses = masses_beside(Capability.DOCUMENTS)
     assert (masses.are_in_force, masses.ratio("b")) == (False, 1)
 
 

@@ -62,7 +62,7 @@ async def answering(handler: Handler) -> AsyncIterator[str]:
 
 async def is_node(_: web.Request) -> web.StreamResponse:
     return web.json_response(
-        {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "0.17.0"}
+        {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "0.18.0"}
     )
 
 
@@ -315,21 +315,19 @@ async def test_names_are_resolved_by_the_system_whatever_aiohttp_prefers(monkeyp
     assert reply.outcome == "node"
 
 
-@pytest.mark.parametrize(
-    ("stated", "release"), [({"version": "0.16.0"}, "0.16"), ({}, "0.15 or earlier")]
-)
-async def test_a_node_of_an_outdated_release_must_be_upgraded(stated, release):
+@pytest.mark.parametrize("stated", [{"version": "0.17.0"}, {}])
+async def test_a_node_of_an_outdated_release_must_be_upgraded(stated):
     async def is_outdated(_):
         return web.json_response({"node": NODE, "name": "pi", **stated})
 
     async with answering(is_outdated) as address:
         found = await examined(peer(address)) + await site_findings([address], None)
-    text = f"'pi' (node 01234567) is left out: it runs p2pfl {release}, and must be upgraded"
+    text = "'pi' (node 01234567) is left out: it runs an older p2pfl, and must be upgraded"
     assert [one.text.startswith(text) for one in found if one.verdict == "wrong"] == [True, True]
 
 
 def test_so_must_one_that_only_this_devices_node_has_met():
-    why = releases.upgrade_text("0.16")
+    why = releases.OUTDATED
     left_out = {"10.0.0.2:1": why, "10.0.0.3:1": why, "10.0.0.4:1": "other model"}
     ours = StatusReply("10.0.0.1:1", "node", {"incompatible": left_out})
     assert list(outdated_callers(ours, {"10.0.0.3:1"})) == [

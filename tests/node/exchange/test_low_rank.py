@@ -116,12 +116,12 @@ async def test_settings_that_rule_out_low_rank_keep_the_usual_exchanges_and_cycl
     assert periods_s(swarm).min() > 0.099
 
 
-@pytest.mark.parametrize("peer", ["of 0.17", "robust"])
+@pytest.mark.parametrize("peer", ["of 0.18", "robust"])
 @virtual(**THIN)
 async def test_a_neighbour_that_does_not_announce_low_rank_rules_it_out(swarm, peer):
     anna, boris = two(swarm)
     chloe = start(swarm, "c3", fault_model="byzantine" if peer == "robust" else "crash")
-    if peer == "of 0.17":
+    if peer == "of 0.18":
         chloe.rpc.announced &= ~Capability.LOW_RANK.value
     await asyncio.sleep(6)
     assert anna.transport.codecs(boris.id)
