@@ -1,4 +1,4 @@
-"""Keys and values of 0.1 in users' scenario and configuration files, renamed before validation.
+"""Earlier keys and values in users' scenario and configuration files, renamed before validation.
 
 Every source is renamed on its own, so `--set` overrides a file whichever spelling each uses. A
 table that gives one key under both names is an error.
@@ -29,6 +29,8 @@ KEYS: Mapping[str, Mapping[str, str | None]] = {
         "outstanding": "max_in_flight",
         "adopt_ratio": "catch_up_ratio",
         "retry_horizon_s": "dedup_window_s",
+        "last_mix_s": None,
+        "missed_cycles": None,
     },
     "limits": {
         "peers": "max_peers",
@@ -46,7 +48,7 @@ KEYS: Mapping[str, Mapping[str, str | None]] = {
     "throttle": {"quiet": "quiet_hours"},
     "status": {"partners": None},
 }
-"""By table, "node" being the top of a node's configuration: old key -> new; None is ignored."""
+"""By table, "node" being the top of a node's configuration: old key -> new; None if gone."""
 
 VALUES: Mapping[tuple[str, str], Mapping[str, object]] = {
     ("node", "fault_model"): {"cooperative": "crash"},
@@ -86,10 +88,13 @@ def silently() -> Iterator[None]:
         _is_silent.reset(token)
 
 
-def _warn(old: str, advice: str) -> None:
+def _warn(old: str, new: str | None) -> None:
     if old not in warned_of and not _is_silent.get():
         warned_of.add(old)
-        log.warning("%s of p2pfl 0.1 is deprecated: %s", old, advice)
+        if new is None:
+            log.warning("%s has no effect; remove it", old)
+        else:
+            log.warning("%s of p2pfl 0.1 is deprecated: use %s", old, new)
 
 
 def current_key(dotted: str) -> str:
@@ -101,7 +106,7 @@ def current_key(dotted: str) -> str:
         parts.append(table)
     current = ".".join(parts)
     if current != dotted:
-        _warn(f"the key {dotted}", f"use {current}")
+        _warn(f"the key {dotted}", current)
     return current
 
 
@@ -117,7 +122,7 @@ def rename_keys(table: str, values: dict[str, Any]) -> None:
             continue
         if new in values:
             raise ConfigError(f"'{prefix}{old}' is the old name of '{prefix}{new}'; give only one")
-        _warn(f"the key {prefix}{old}", f"use {prefix}{new}" if new else "it has no effect")
+        _warn(f"the key {prefix}{old}", new and f"{prefix}{new}")
         value = values.pop(old)
         if new is not None:
             values[new] = value
@@ -140,7 +145,7 @@ def current_values(model: type, values: object) -> object:
     for key, value in current.items():
         if isinstance(value, str) and value in VALUES.get((table, key), ()):
             current[key] = VALUES[table, key][value]
-            _warn(f"the value {value!r} of {key}", f"use {current[key]!r}")
+            _warn(f"the value {value!r} of {key}", repr(current[key]))
     if table == "node" and isinstance(page := current.get("page"), str) and ":" in page:
         raise ValueError(PAGE_ADDRESS)
     return current

@@ -137,7 +137,6 @@ class GossipConfig(WithAuto):
         description="largest share of the model in an exchange; up to 256 values always go whole. "
         "Below 1 it rules out low rank",
     )
-    last_mix_s: NonNegative = Field(60.0, description="has no effect, and warns of that")
     mixing_rule: str = Field(
         "staleness", description="chooses each exchange's mixing weight; you can register your own"
     )
@@ -168,7 +167,6 @@ class GossipConfig(WithAuto):
         description="how steeply the weight of a model that has slept falls with the training "
         "that it has missed; with 0 it counts in full",
     )
-    missed_cycles: NonNegative = Field(60.0, description="has no effect; a changed limit warns")
     catch_up_ratio: float = Field(
         0.1,
         ge=0,

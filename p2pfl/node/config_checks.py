@@ -27,8 +27,6 @@ def check_config(config: NodeConfig) -> None:
     Raises:
         ConfigError: the codec or a rule is unknown, or does not fit the table `[robust]`.
     """
-    if config.gossip.last_mix_s != GossipConfig.model_fields["last_mix_s"].default:
-        log.warning("gossip.last_mix_s has no effect, as exports need no last mix; remove the key")
     standalone(config.gossip.codec)
     parse_rule(config.topology)
     if config.robust.rule != CLIP:
@@ -153,7 +151,7 @@ def idle_in_run_by_epochs(config: NodeConfig, *, is_loop: bool) -> Iterator[str]
     why = "in a run by epochs, whose members add updates instead of mixing models"
     keys = ["train.momentum train.drift_correction train.keep_classes train.share_schedule"]
     keys.append("train.wait_for_slow")
-    keys += [f"gossip.{key}" for key in GossipConfig.model_fields if key != "last_mix_s"]
+    keys += [f"gossip.{key}" for key in GossipConfig.model_fields]
     if config.preset != "default":
         yield f"the preset does not give {config.preset} {why}"
     if is_loop:
@@ -198,8 +196,6 @@ def _idle_keys(config: NodeConfig) -> Iterator[tuple[str, str]]:
     else:
         yield "robust.max_distance robust.quantile robust.rescue_after", with_rule
         yield "gossip.mixing_weight gossip.fresh_cycles gossip.staleness_exponent", with_rule
-    if gossip.missed_cycles:
-        yield "gossip.missed_cycles", "any more; see gossip.staleness_exponent"
     with_staleness = f'with gossip.staleness_rule = "{gossip.staleness_rule}"'
     if gossip.mixing_rule != "staleness":
         pass  # a user's function may read any key

@@ -36,6 +36,16 @@ def test_each_old_key_is_named_once_with_its_successor(caplog):
     ]
 
 
+@pytest.mark.parametrize("key", ["last_mix_s", "missed_cycles"])
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_a_key_without_effect_is_named_and_dropped(tmp_path, caplog, key, is_typed):
+    keys.warned_of.clear()
+    file = written(tmp_path / "node.toml", f"gossip.{key} = 5\n")
+    given = ("--set", f"gossip.{key}=5") if is_typed else ("--config", file)
+    assert node_config(*given).gossip == GossipConfig()
+    assert caplog.messages == [f"the key gossip.{key} has no effect; remove it"]
+
+
 def test_an_address_for_the_page_is_refused_with_the_fix():
     with pytest.raises(ConfigError, match="`p2pfl page`"):
         node_config("--set", "page=127.0.0.1:8000")

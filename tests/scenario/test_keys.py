@@ -105,7 +105,7 @@ NODE_CHANGES = {
 """Likewise for `[node]`. Many of its keys are bounds, which do nothing until they are reached."""
 NODE_TOLD = {
     "": """
-        swarm=a node.name=a node.topology=ring gossip.mixing_rule=none gossip.missed_cycles=1
+        swarm=a node.name=a node.topology=ring gossip.mixing_rule=none
         gossip.partner_rule=none
         train.share_moments=true train.weighting=sqrt limits.connections=1 limits.idle_timeout_s=1
         throttle.quiet_hours=['22:00-07:00'] throttle.only_on_ac=true repair_topology=false
@@ -138,7 +138,6 @@ NODE_TOLD = {
 """Changes, by the settings beside which they are refused, or change nothing and are named."""
 NODE_UNTRIED = {
     "study": "a digest that `p2pfl join` sets",
-    "gossip.last_mix_s": "deprecated, with a warning of its own",
     "train.share_schedule": "waits for a learning rate that falls",
     "train.guard": "waits for a diverging step in a run by epochs",
     "checkpoint_share": "waits for a slow disk",

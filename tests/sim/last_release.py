@@ -24,6 +24,7 @@ _SHARED = re.compile(
     r"|core\.(codecs|cycle\.cues|events|parameters(?!\.initial)|wire(?!\.capabilities))"
     r"|core\.results\.(?!origin|experiment)\w+)(\.|$)"
 )
+_WARNING_OF_GONE_KEY = re.compile(r"if (config\.)?gossip\.(last_mix_s|missed_cycles)\b.*:")
 
 
 @cache
@@ -99,6 +100,7 @@ class _Importer:
 
 def _execute(file, made):
     source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
+    source = _WARNING_OF_GONE_KEY.sub("if False:", source)
     exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
     return made
 

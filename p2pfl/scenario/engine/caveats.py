@@ -134,7 +134,6 @@ def _idle_keys(scenario: Scenario) -> Iterator[tuple[str, str, str]]:
 def _idle_node_keys(trace: Trace) -> Iterator[tuple[str, str]]:
     """Yield the keys of `[node]` that a device reads and this run does not, and why."""
     scenario, node = trace.scenario, trace.scenario.node
-    yield "gossip.last_mix_s", "any more"
     yield "privacy.directory", "in a scenario, whose budgets end with it"
     if scenario.task.name in MODELLED:
         yield "train.weighting", f"for the task {scenario.task.name}"
