@@ -28,9 +28,7 @@ VALUES_MAX = 60_000
 SUMS_MAX = 1000
 """Of one question."""
 EDITION = 2
-"""Of the built-in programs. Sites run the newest that all have offered."""
-EDITION_OF_0_17 = 1
-"""Its guards on totals count rows, where later ones count people."""
+"""Of the built-in programs. A question that a site has approved with an earlier one is ended."""
 
 type Values = NDArray[np.float64]
 
@@ -132,7 +130,6 @@ class Plan:
             first answer, and it may yield nothing else. Empty for an exact question.
         releases_apart: further `Noised`, over rows that `releases` do not read, such as held-out
             ones. They spend no more than `releases`, so a row on either side is charged enough.
-        start_of_0_17: makes the program that release 0.17 runs, if that has other sums.
         people: how many people the rows with these hashes are of, at least.
     """
 
@@ -142,14 +139,7 @@ class Plan:
     releases: Steps = field(default_factory=dict)
     releases_apart: Steps = field(default_factory=dict)
     counted: tuple[str, ...] | None = None
-    start_of_0_17: Callable[[], Program] | None = None
     people: Callable[[Hashes], int] = len
-
-    def program(self, edition: int) -> Program:
-        """Make the program of an edition, or raise `SumError` if that would show too much."""
-        if edition == EDITION_OF_0_17 and self.start_of_0_17:
-            return self.start_of_0_17()
-        return self.start()
 
     @property
     def noised_sums(self) -> Steps:

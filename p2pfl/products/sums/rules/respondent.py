@@ -35,7 +35,6 @@ from p2pfl.products.sums.rules.patience import Patience
 from p2pfl.products.sums.rules.protocol import SECRET_BYTES, Party, digest, public_key
 from p2pfl.products.sums.rules.question import (
     EDITION,
-    EDITION_OF_0_17,
     Plan,
     Planner,
     Question,
@@ -490,13 +489,12 @@ class Respondent:
         """The question's program, at its present sum."""
         work = self._work[record.number]
         if work.session is None:
-            if record.edition < EDITION_OF_0_17:
+            if record.edition < EDITION:
                 raise SumError("a site has approved it with an outdated p2pfl; ask it again")
             if record.answers:  # the node may have been restarted with a budget
                 self.accounts.charge(work.plan, record.number, keys[self.me])
             party = Party(self.me, self.roster, record.request.id, record.secret, keys)
-            program = work.plan.program(record.edition)
-            session = Session(party, self.roster, program, work.plan.noised_sums)
+            session = Session(party, self.roster, work.plan.start(), work.plan.noised_sums)
             for of_sum in range(record.sums):
                 session.on_total(self._archive.total(record.number, of_sum))
             work.session = session

@@ -16,7 +16,6 @@ import numpy as np
 from p2pfl.core.privacy.budget import Hashes
 from p2pfl.errors import SumError
 from p2pfl.products.sums.rules.question import (
-    EDITION_OF_0_17,
     Plan,
     Program,
     Question,
@@ -250,24 +249,14 @@ def _exact_plan[T](
     words: Iterable[str],
     table: Table,
     rows: dict[str, Hashes],
-    program: Callable[..., Summing[T]],
+    program: Callable[[], Summing[T]],
     result: Callable[[T], Result],
 ) -> Plan:
-    """The plan of a program that takes an `edition`, and whose first sum only counts."""
-
-    def start_of_0_17() -> Program:
-        if table.people.ids:
-            raise SumError(
-                "a site runs p2pfl 0.17, with which totals could show one person who has many "
-                "rows; upgrade that site, and ask again"
-            )
-        return _finished(program(edition=EDITION_OF_0_17), result)
-
+    """The plan of a program whose first sum only counts."""
     return Plan(
         tuple(words),
         rows,
         lambda: _finished(program(), result),
-        start_of_0_17=start_of_0_17,
         counted=(_COUNT,),
         people=_people_counter(table),
     )

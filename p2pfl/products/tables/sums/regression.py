@@ -13,7 +13,7 @@ from dataclasses import replace
 import numpy as np
 
 from p2pfl.errors import SumError
-from p2pfl.products.sums.rules.question import EDITION, EDITION_OF_0_17, Summing, Values
+from p2pfl.products.sums.rules.question import Summing, Values
 from p2pfl.products.tables.columns.people import People
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.sums import cautions, newton
@@ -25,9 +25,7 @@ from p2pfl.support.records import CELL_ROWS
 ROWS_PER_TERM_MIN = 3
 
 
-def regression(
-    cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool, edition: int = EDITION
-) -> Summing[Fit]:
+def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool) -> Summing[Fit]:
     """Fit the label of all sites' cases: by logistic regression if it has classes.
 
     Raises:
@@ -36,8 +34,8 @@ def regression(
     rows, sites_with_rows = yield from _count_rows(cases)
     outside = yield from _count_holders([cases.label, *cases.columns])
     rows = rows.model_copy(update={"outside": outside})
-    people = cases.people if edition > EDITION_OF_0_17 else None
-    variables, counts = yield from _count_levels([cases.label, *cases.columns], rows.used, people)
+    people = cases.people
+    variables, counts = yield from _count_levels([cases.label, *cases.columns], people)
     size = sum(column.width for column in variables[1:]) + (sites_with_rows if by_site else 1)
     if rows.used < ROWS_PER_TERM_MIN * size:
         raise SumError(
@@ -56,12 +54,11 @@ def regression(
         to_own_units *= label.scale.spread
     covariance = solution.inverse * solution.variance
     freedom = None if spec.classes else problem.freedom
-    if people is not None:
-        persons = people.numbers(len(y))
-        (total,) = yield from summed(persons.max(initial=-1) + 1)
-        if (count := round(float(total))) < rows.used:
-            covariance = yield from newton.by_person(problem, solution, persons, count)
-            rows, freedom = rows.model_copy(update={"people": count}), count - 1
+    persons = people.numbers(len(y))
+    (total,) = yield from summed(persons.max(initial=-1) + 1)
+    if (count := round(float(total))) < rows.used:
+        covariance = yield from newton.by_person(problem, solution, persons, count)
+        rows, freedom = rows.model_copy(update={"people": count}), count - 1
     coefficients = to_own_units @ solution.coefficients
     if isinstance(label, Quantity) and not by_site:
         coefficients[-1] += label.scale.centre
@@ -139,17 +136,13 @@ def _people_of(variable: Quantity | Factor, people: People) -> list[int]:
 
 
 def _count_levels(
-    variables: Sequence[Quantity | Factor], rows: int, people: People | None
+    variables: Sequence[Quantity | Factor], people: People
 ) -> Summing[tuple[list[Quantity | Factor], list[Values]]]:
-    """The label and the columns without the levels that no site has, and the rows of the others.
-
-    Args:
-        people: whose this site's rows are; None if a site's release cannot sum people.
-    """
+    """The label and the columns without the levels that no site has, and the rows of the others."""
     is_far = [
         isinstance(one, Quantity) and one.scale.is_too_small_for(one.values) for one in variables
     ]
-    own = [] if people is None else [_people_of(one, people) for one in variables]
+    own = [_people_of(one, people) for one in variables]
     far, *totals = yield from summed(is_far, *(one.counts for one in variables), *own)
     totals, persons = totals[: len(variables)], totals[len(variables) :]
     kept: list[Quantity | Factor] = []
@@ -158,10 +151,10 @@ def _count_levels(
         if far[at]:
             raise SumError(too_large(variable.name))
         if isinstance(variable, Quantity):
-            _check_flag(variable, persons[at] if persons else rows - total)
+            _check_flag(variable, persons[at])
             kept.append(variable)
         else:
-            _check_levels(variable, persons[at] if persons else total, is_label=at == 0)
+            _check_levels(variable, persons[at], is_label=at == 0)
             kept.append(variable.only(total > 0))
         counts.append(total[total > 0])
     return kept, counts

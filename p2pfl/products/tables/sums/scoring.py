@@ -36,12 +36,12 @@ _SIGNAL_MIN = 10
 
 
 def exact_scores(
-    spec: Spec, targets: Targets, predicted: Values, rows: int, people: People | None
+    spec: Spec, targets: Targets, predicted: Values, rows: int, people: People
 ) -> Summing[Scores]:
     """Score this site's part of so many rows; `predicted` is as `Network.predict` gives it.
 
     Args:
-        people: whose that part is; None if a site's release cannot sum people.
+        people: whose that part is.
     """
     if isinstance(spec.label, NumberLabel):
         return (yield from _of_quantity(spec.label, targets.astype(float), predicted, rows, people))
@@ -55,13 +55,11 @@ def exact_scores(
     log_odds = np.log(chances / (1 - chances)).clip(-records.LOG_ODDS_MAX, records.LOG_ODDS_MAX)
     hits = targets == 1 if classes == 2 else is_right
     own = _binned(chances, _PROBABILITIES, hits, chances, log_odds, log_odds**2 / rows)
-    persons: list[ArrayLike] = []
-    if people is not None:
-        by_class = people.counts(targets.astype(int), classes)[: len(confusion)]
-        persons = [_people(chances, _PROBABILITIES, people), by_class]
-    right, bins, confusion, *found = yield from summed(is_right.sum(), own, confusion, *persons)
+    by_class = people.counts(targets.astype(int), classes)[: len(confusion)]
+    right, bins, confusion, sizes, class_sizes = yield from summed(
+        is_right.sum(), own, confusion, _people(chances, _PROBABILITIES, people), by_class
+    )
     bins[:, -1] *= rows
-    sizes, class_sizes = found or (bins[:, 0], confusion.sum(axis=1))
     half = int(np.searchsorted(_PROBABILITIES, 0.5)) + 1
     sides = [slice(half), slice(half, None)]
     is_cut = classes == 2 and not any(0 < sizes[side].sum() < _ENOUGH for side in sides)
@@ -122,20 +120,17 @@ def noised_score(
 
 
 def _of_quantity(
-    label: NumberLabel, truth: Values, predicted: Values, rows: int, people: People | None
+    label: NumberLabel, truth: Values, predicted: Values, rows: int, people: People
 ) -> Summing[Scores]:
     predicted = (predicted - label.mean) / label.deviation
     errors = predicted - truth
-    persons = []
-    if people is not None:
-        persons = [_people(predicted, _PREDICTIONS, people), _people(errors, _ERRORS, people)]
-    means, bands, residuals, *sizes = yield from summed(
+    means, bands, residuals, band_sizes, residual_sizes = yield from summed(
         np.array([np.abs(errors).sum(), errors @ errors, truth.sum(), truth @ truth]) / rows,
         _binned(predicted, _PREDICTIONS, predicted, truth),
         _binned(errors, _ERRORS, errors),
-        *persons,
+        _people(predicted, _PREDICTIONS, people),
+        _people(errors, _ERRORS, people),
     )
-    band_sizes, residual_sizes = sizes or (bands[:, 0], residuals[:, 0])
     absolute, squared, mean, square = means.tolist()
     unit = label.deviation
     found = Errors(

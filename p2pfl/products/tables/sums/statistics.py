@@ -14,7 +14,7 @@ from typing import Literal, Self
 import numpy as np
 from pydantic import model_validator
 
-from p2pfl.products.sums.rules.question import EDITION, EDITION_OF_0_17, SITES_MIN, Summing, Values
+from p2pfl.products.sums.rules.question import EDITION, SITES_MIN, Summing, Values
 from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Categories, Column, Dates, Numbers
 from p2pfl.products.tables.kinds.category import CategorySpec
@@ -106,7 +106,6 @@ def statistics(
     *,
     unlabelled: int = 0,
     people: People = EACH_ROW,
-    edition: int = EDITION,
 ) -> Summing[Statistics]:
     """The figures of these columns, the first of which is the label.
 
@@ -146,9 +145,8 @@ def statistics(
     for at, spec in enumerate(specs):
         column = columns[at]
         if isinstance(column, Categories) and not found[at].withheld:
-            parts[at] = _level_counts(spec, column)
-            if edition > EDITION_OF_0_17:
-                parts[at] = np.r_[parts[at], people.counts(spec.binned(column), spec.bins)[:-1]]
+            persons = people.counts(spec.binned(column), spec.bins)[:-1]
+            parts[at] = np.r_[_level_counts(spec, column), persons]
     for at, total in (yield from _summed_by_column(parts)).items():
         if isinstance(spec := specs[at], CategorySpec):
             summary = spec.summary_of([*map(round, total[: spec.bins])])
@@ -164,7 +162,7 @@ def statistics(
     for at, three in (yield from quartiles(histograms, values)).items():
         figures, steps = zip(*three, strict=True)
         found[at] = _with(found[at], quartiles=figures, quartile_steps=steps)
-    return Statistics(edition=edition, sites=tuple(sites), rows=rows, columns=tuple(found))
+    return Statistics(edition=EDITION, sites=tuple(sites), rows=rows, columns=tuple(found))
 
 
 def _with_cautions(

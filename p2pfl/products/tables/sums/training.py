@@ -18,7 +18,7 @@ from p2pfl.core.privacy.privacy import epsilon, round_up
 from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import SumError
 from p2pfl.product_loader import SUMS_FACT
-from p2pfl.products.sums.rules.question import EDITION, EDITION_OF_0_17, SITES_MIN, Roster, Summing
+from p2pfl.products.sums.rules.question import SITES_MIN, Roster, Summing
 from p2pfl.products.tables.columns.table import Numbers, Table
 from p2pfl.products.tables.model import holdout, split
 from p2pfl.products.tables.model.encoding import Encoder
@@ -95,9 +95,7 @@ def examples_of(site: Site, spec: Spec, *, is_private: bool) -> Examples:
     return Examples(table, Encoder(spec, table), targets, train, held_out, hashes)
 
 
-def train(
-    network: Network, examples: Examples, roster: Roster, steps: int, *, edition: int = EDITION
-) -> Summing[Trained]:
+def train(network: Network, examples: Examples, roster: Roster, steps: int) -> Summing[Trained]:
     """Without noise.
 
     Raises:
@@ -117,8 +115,7 @@ def train(
     scores = None
     if is_scored:
         tested = _tested(network, descent, examples)
-        people = examples.tested if edition > EDITION_OF_0_17 else None
-        scores = yield from exact_scores(spec, *tested, round(held_out), people)
+        scores = yield from exact_scores(spec, *tested, round(held_out), examples.tested)
     return _trained(network, descent, roster, scores=scores)
 
 

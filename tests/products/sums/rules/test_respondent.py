@@ -504,7 +504,7 @@ def test_questions_that_do_not_fit_in_one_document_take_turns():
 # --- editions, refunds, and the questions of a study ---------------------------------------------
 
 
-@pytest.mark.parametrize(("offered", "end"), [(0, "left"), (1, "done"), (7, "done")])
+@pytest.mark.parametrize(("offered", "end"), [(1, "left"), (2, "done"), (7, "done")])
 def test_a_question_that_was_approved_with_outdated_programs_is_not_answered(
     offered, end, monkeypatch
 ):
@@ -516,7 +516,7 @@ def test_a_question_that_was_approved_with_outdated_programs_is_not_answered(
         sites[name].approve(1, sites.now)
     sites.settle()
     assert end in {sites[name].records[1].end for name in NAMES}
-    assert [sites[name].records[1].has_result for name in NAMES] == [bool(offered)] * len(NAMES)
+    assert [sites[name].records[1].has_result for name in NAMES] == [end == "done"] * len(NAMES)
 
 
 def counting_first(sites, name):

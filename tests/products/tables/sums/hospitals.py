@@ -5,7 +5,7 @@ import numpy as np
 from p2pfl.config import TableConfig
 from p2pfl.errors import SumError
 from p2pfl.products.sums.rules import in_memory
-from p2pfl.products.sums.rules.question import EDITION, Roster
+from p2pfl.products.sums.rules.question import Roster
 from p2pfl.products.tables.model.site import Site
 from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.sums.planner import plan
@@ -63,9 +63,9 @@ def plans(arguments, members):
     return [plan(arguments.question(), site, roster_of(len(members))) for site in members]
 
 
-def answer(arguments, members, seed=0, edition=EDITION):
+def answer(arguments, members, seed=0):
     """The `in_memory.Outcome`."""
-    return in_memory.run([one.program(edition) for one in plans(arguments, members)], seed=seed)
+    return in_memory.run([one.start() for one in plans(arguments, members)], seed=seed)
 
 
 def refusal(arguments, members):

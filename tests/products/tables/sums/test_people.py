@@ -2,9 +2,7 @@
 
 import pytest
 
-from p2pfl.errors import SumError
 from p2pfl.products.sums.rules.accounts import Accounts
-from p2pfl.products.sums.rules.question import EDITION_OF_0_17
 from p2pfl.products.tables.sums.arguments import Regress, Stats, Train
 from tests.products.tables.sums.hospitals import (
     COST,
@@ -40,14 +38,6 @@ def test_sites_with_many_rows_of_a_few_people_sum_only_counts(question):
 def test_a_level_of_two_people_stops_a_regression():
     sentence, _ = refusal(Regress(columns=("pain",)), sites(clinics()))
     assert "'unbearable' in fewer than 10 people's" in sentence
-
-
-@pytest.mark.parametrize("question", [Stats(), Regress(columns=("age",)), Train(steps=2)])
-def test_beside_0_17_only_sites_without_repeated_people_answer(question):
-    with pytest.raises(SumError, match="upgrade that site"):
-        answer(question, sites(clinics()), edition=EDITION_OF_0_17)
-    old = answer(question, sites(tables()), edition=EDITION_OF_0_17)
-    assert old.result.text == answer(question, sites(tables())).result.text
 
 
 @pytest.mark.parametrize("by_site", [False, True])
