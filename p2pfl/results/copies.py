@@ -2,7 +2,7 @@
 
 A node fetches what it wants from members that it can call, and offers it to its hosts, which cannot
 call it. A host needs to know nothing of the layout. Parts may come from several members; weights
-are handed out only once their digest is right. `transfer.py` sizes the parts.
+are handed out only once their digest is right. `node/transfer.py` sizes the parts.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ import math
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 
 from p2pfl.core.codecs import Encoded
-from p2pfl.core.events import Outcome
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout, Vector, read_only
 from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Busy, Copied, CopyModel, Reason, Refused
+from p2pfl.core.wire.messages import COPY_VALUES_MAX, Busy, Copied, CopyModel, Reason, Refused
 from p2pfl.errors import WireError
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.throttle import Throttle
+from p2pfl.node.transfer import Transfer
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Scratch, in_memory
-from p2pfl.results.transfer import Transfer
 from p2pfl.support.pages import page_out
 
 _RETRY_S = 0.2
@@ -36,8 +36,8 @@ _RETRY_MAX_S = 10.0
 _OWN_PAUSE_MAX_S = 4.0
 """The pauses up to this one add up to about ten seconds."""
 _BUSY_RETRY_S = 0.5
-_TRIES = 3
-"""After so many failures in a row, the next holder is asked."""
+_HERE = ""
+"""Stands for this node as the receiver of a copy."""
 
 
 @dataclass(kw_only=True)
@@ -64,7 +64,10 @@ class Copies:
     _wanted: Collection[bytes] = ()
     _sources: dict[bytes, Sequence[str]] = field(default_factory=dict)
     _offered: set[tuple[bytes, str, int]] = field(default_factory=set)
+    # by the model and its receiver
     _transfers: dict[tuple[bytes, str], Transfer] = field(default_factory=dict)
+    _sent: dict[tuple[bytes, str], int] = field(default_factory=dict)
+    _furthest: dict[tuple[bytes, str], int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self._blobs = Blobs(self.layout.digest, self.scratch)
@@ -92,6 +95,8 @@ class Copies:
         self._blobs.want(dict.fromkeys(wanted, Need(4 * self.layout.size, "")), [self._pinned])
         self._offered = {offer for offer in self._offered if offer[0] in wanted}
         self._transfers = {at: one for at, one in self._transfers.items() if at[0] in wanted}
+        self._sent = {at: one for at, one in self._sent.items() if at[0] in wanted}
+        self._furthest = {at: one for at, one in self._furthest.items() if at[0] in wanted}
 
     def incoming(self, digest: bytes) -> tuple[float, bool] | None:
         """The share that is here of a wanted model, and whether its copy is unsteady.
@@ -100,15 +105,14 @@ class Copies:
         """
         if digest not in self._blobs.lacking():
             return None
-        is_unsteady = any(one.is_unsteady for at, one in self._transfers.items() if at[0] == digest)
-        return self._held(digest) / self.layout.size, is_unsteady
+        return self._held(digest) / self.layout.size, self._transfer(digest, _HERE).is_unsteady
 
-    def outgoing(self, digest: bytes) -> dict[str, Transfer]:
-        """The unfinished copies of a model from this node, by the members that get them."""
+    def outgoing(self, digest: bytes) -> dict[str, tuple[float, bool]]:
+        """As `incoming`, for the unfinished copies from this node, by the members that get them."""
         return {
-            peer: one
-            for (model, peer), one in self._transfers.items()
-            if model == digest and not one.is_incoming and 0 < one.held < self.layout.size
+            peer: (sent / self.layout.size, self._transfer(digest, peer).is_unsteady)
+            for (model, peer), sent in self._sent.items()
+            if model == digest and 0 < sent < self.layout.size
         }
 
     def spread(self, digest: bytes, holders: Sequence[str]) -> None:
@@ -132,19 +136,13 @@ class Copies:
 
     async def _fetch(self, digest: bytes) -> None:
         pause_s = _RETRY_S / 2
+        sources, fetch_part = partial(self._sources_of, digest), partial(self._fetch_part, digest)
         try:
             while digest in self._blobs.lacking():
-                reachability = self.peers.reachability
-                closed = reachability.cannot_be_called() | reachability.indirect.keys()
-                holders = self._sources[digest]
-                vias = [reachability.indirect[n].via for n in holders if n in reachability.indirect]
                 held = self._held(digest)
-                is_early = self.is_own_coming and pause_s < _OWN_PAUSE_MAX_S
-                for peer in (
-                    () if is_early else dict.fromkeys([*holders, *vias, *reachability.hosts])
-                ):
-                    if peer not in closed and self._copies(peer):
-                        await self._fetch_from(peer, digest)
+                if not (self.is_own_coming and pause_s < _OWN_PAUSE_MAX_S):
+                    transfer = self._transfer(digest, _HERE)
+                    await transfer.fetch(sources, fetch_part, tries=len(sources()))
                 if self._held(digest) > held:
                     pause_s = _RETRY_S / 2
                 await asyncio.sleep(pause_s)
@@ -152,29 +150,37 @@ class Copies:
         finally:
             del self._sources[digest]
 
-    async def _fetch_from(self, peer: str, digest: bytes) -> None:
-        while digest in self._blobs.lacking():
-            start, transfer = self._held(digest), self._transfer(digest, peer, is_incoming=True)
-            request = CopyModel(digest, start, min(transfer.count, self.layout.size - start), None)
-            failures = transfer.failures
-            reply = await self._call(peer, request, transfer)
-            if reply is not None and reply.payload is not None:
-                self._take(digest, start, reply.payload, peer)
-            elif not failures < transfer.failures < _TRIES:
-                if reply is not None and transfer.at_holder < reply.held < self.layout.size:
-                    transfer.at_holder, self.advanced_at = reply.held, self.rpc.clock()
-                return
+    def _sources_of(self, digest: bytes) -> list[str]:
+        """Return the members to ask for a lacking model: its holders, their relays, and ours."""
+        if digest not in self._blobs.lacking():
+            return []
+        reachability, holders = self.peers.reachability, self._sources[digest]
+        closed = reachability.cannot_be_called() | reachability.indirect.keys()
+        vias = [reachability.indirect[n].via for n in holders if n in reachability.indirect]
+        known = dict.fromkeys([*holders, *vias, *reachability.hosts])
+        return [peer for peer in known if peer not in closed and self._copies(peer)]
+
+    async def _fetch_part(self, digest: bytes, peer: str) -> bool:
+        start, transfer = self._held(digest), self._transfer(digest, _HERE)
+        request = CopyModel(digest, start, min(transfer.count, self.layout.size - start), None)
+        reply = await self._call(peer, request, transfer)
+        if reply is not None and reply.payload is not None:
+            self._take(digest, start, reply.payload)
+            return True
+        if reply is not None and reply.held < self.layout.size:  # a relay is still getting it
+            self._on_progress(digest, peer, reply.held)
+        return False
 
     async def _offer(self, digest: bytes, host: str) -> None:
         pause_s, request = _RETRY_S, CopyModel(digest, 0, 0, None)
         while (weights := self.get(digest)) is not None and self._copies(host):
-            transfer = self._transfer(digest, host, is_incoming=False)
+            transfer = self._transfer(digest, host)
             reply = await self._call(host, request, transfer)
             if reply is not None and request.payload is not None and reply.held > request.start:
-                self._on_progress(transfer, reply.held)
+                self._on_sent(digest, host, reply.held)
                 pause_s = _RETRY_S
             if reply is not None and reply.held >= weights.size:
-                transfer.held = weights.size
+                self._sent[digest, host] = weights.size
                 return
             if reply is not None and (request.payload is None or reply.held > request.start):
                 part = _encoded(weights[reply.held : reply.held + transfer.count])
@@ -186,35 +192,24 @@ class Copies:
         self._offered = {offer for offer in self._offered if offer[:2] != (digest, host)}
 
     async def _call(self, peer: str, request: CopyModel, transfer: Transfer) -> Copied | None:
-        """Make one request, and adapt the transfer's pace to how it went."""
         nbytes = 4 * (request.payload.size if request.payload else request.count)
         if not self.throttle.can_afford(nbytes):
             transfer.on_refusal()
             return None
-        usual_s = self.rpc.state.link_policy.timeout_s(peer, 0)
-        idle_s = transfer.idle_s + usual_s + self.throttle.transfer_s(nbytes)
-        result = await self.rpc.call(peer, request, idle_s)
-        if result.failure is not None:
-            transfer.on_failure(has_stalled=result.failure is Outcome.TIMEOUT)
-            return None
-        if not isinstance(result.body, Copied):
-            transfer.on_refusal()
-            return None
-        if request.payload is not None or result.body.payload is not None:
-            transfer.on_part(result.seconds - self.rpc.state.times.of(peer).latency_s)
-        return result.body
+        result = await transfer.call(peer, request, nbytes)
+        return result.body if result.failure is None and isinstance(result.body, Copied) else None
 
-    def _transfer(self, digest: bytes, peer: str, *, is_incoming: bool) -> Transfer:
-        known = self._transfers.get((digest, peer))
-        if known is None or known.is_incoming != is_incoming:
-            known = self._transfers[digest, peer] = Transfer(is_incoming)
-        return known
+    def _transfer(self, digest: bytes, receiver: str) -> Transfer:
+        return self._transfers.setdefault((digest, receiver), Transfer(self.rpc, COPY_VALUES_MAX))
 
-    def _on_progress(self, transfer: Transfer, held: int) -> None:
+    def _on_sent(self, digest: bytes, receiver: str, held: int) -> None:
+        self._sent[digest, receiver] = held
+        self._on_progress(digest, receiver, held)
+
+    def _on_progress(self, digest: bytes, receiver: str, held: int) -> None:
         """Values that are copied a second time put off no deadline, so every wait has an end."""
-        transfer.held = held
-        if held > transfer.furthest:
-            transfer.furthest, self.advanced_at = held, self.rpc.clock()
+        if held > self._furthest.get((digest, receiver), 0):
+            self._furthest[digest, receiver], self.advanced_at = held, self.rpc.clock()
 
     # --- replies ---------------------------------------------------------------------------------
 
@@ -237,7 +232,7 @@ class Copies:
 
             def finalize(is_whole: bool) -> None:
                 if is_whole:
-                    self._take(digest, start, payload, sender)
+                    self._take(digest, start, payload)
 
             return Copied(start + payload.size, None), Mixing(payload, None, finalize)
         weights = self.get(digest)
@@ -245,18 +240,18 @@ class Copies:
             return Copied(held, None), None
         # Only the next request shows that a part has arrived, and none follows the last.
         arrived = weights.size if start + request.count == weights.size else start
-        self._on_progress(self._transfer(digest, sender, is_incoming=False), arrived)
+        self._on_sent(digest, sender, arrived)
         return Copied(held, _encoded(weights[start : start + request.count])), None
 
     def _held(self, digest: bytes) -> int:
         """Return how many values of a model are here."""
         return self._blobs.held(digest) // 4 if self.get(digest) is None else self.layout.size
 
-    def _take(self, digest: bytes, start: int, part: Encoded, peer: str) -> None:
+    def _take(self, digest: bytes, start: int, part: Encoded) -> None:
         # If a part was spoilt, the whole has another digest and is fetched anew.
         with suppress(WireError):
             if self._blobs.take(digest, 4 * start, part.values().view(np.uint8)):
-                self._on_progress(self._transfer(digest, peer, is_incoming=True), start + part.size)
+                self._on_progress(digest, _HERE, start + part.size)
 
 
 def _encoded(values: Vector) -> Encoded:

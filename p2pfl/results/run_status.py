@@ -147,9 +147,9 @@ def _copying(sealer: Sealer, model: bytes) -> str:
     if (incoming := copies.incoming(model)) is not None:
         text, (share, is_unsteady) = "fetching the model", incoming
     elif outgoing:
-        peer = min(outgoing, key=lambda one: outgoing[one].held)
+        peer = min(outgoing, key=lambda one: outgoing[one][0])
         text = f"copying the model to {printable(peers.peer(peer).name)}"
-        share, is_unsteady = outgoing[peer].held / copies.layout.size, outgoing[peer].is_unsteady
+        share, is_unsteady = outgoing[peer]
     else:
         return ""
     percent = int(100 * share) // _PERCENT_STEP * _PERCENT_STEP

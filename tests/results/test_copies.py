@@ -12,11 +12,11 @@ def test_a_model_with_a_spoilt_part_is_fetched_again(tmp_path, monkeypatch):
     east, north = run.add_sites(2)
     take, taken = Copies._take, []
 
-    def spoil_the_first(copies, digest, start, part, peer):
+    def spoil_the_first(copies, digest, start, part):
         taken.append(digest)
         if len(taken) == 1:
             part = replace(part, data=part.data ^ 1)
-        take(copies, digest, start, part, peer)
+        take(copies, digest, start, part)
 
     monkeypatch.setattr(Copies, "_take", spoil_the_first)
 

@@ -131,5 +131,5 @@ def test_a_copy_that_outlasts_the_wait_for_a_silent_site_still_completes_the_run
 
     other = pair.world.play(script)
     assert sum(sizes) < 1.1 * 600_000
-    assert pair.percents(other, "fetching the model") == [0, 40, 85]
+    assert pair.percents(other, "fetching the model") == [0, 40, 65, 75, 80, 85, 90, 95]
     assert not any("loses packets" in text for text in pair.texts[other.name])

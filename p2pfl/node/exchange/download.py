@@ -2,7 +2,7 @@
 
 A small model is a single part. A broken connection costs the part in flight. Parts may be of
 different ages and neighbours, as the values of any model are after an exchange. They are kept in
-memory, so a restart begins anew.
+memory, so a restart begins anew. `node/transfer.py` sizes the parts and chooses whom to ask.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import numpy as np
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.catch_up import FIRST_VALUES
 from p2pfl.core.exchange.staleness import caught_up
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.links.links import MEDIUM_BYTES_PER_S, SHORTEST_S
@@ -24,11 +23,14 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.parts import PART_VALUES, span, unit_of
 from p2pfl.core.wire.messages import Model, Pull
-from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.peers.rpc import Rpc, RpcResult
+from p2pfl.node.transfer import Transfer
 
 log = logging.getLogger(__name__)
 
-_PART_S, _TIMEOUT_S, _RETRY_S, _FAILURES_MAX = 1.0, 10.0, 0.5, 6
+_EXTRA_S = 9.0
+"""The peer encodes a part first, and the timeout of a pull runs even while its bytes move."""
+_RETRY_S, _FAILURES_MAX = 0.5, 6
 _SMALL_TRIES = 2
 """An exchange brings a small model too, and a node that is behind starts none meanwhile."""
 
@@ -45,11 +47,15 @@ async def pull(
     There is none if the member has not trained, or is blocked by the time it replies.
     """
     result = await rpc.call(peer, request, timeout_s, extensions=extensions)
+    return _model_in(result, rpc, peer), result.seconds
+
+
+def _model_in(result: RpcResult, rpc: Rpc, peer: str) -> Model | None:
     model = result.body
     if result.failure is not None or not isinstance(model, Model) or model.payload is None:
-        return None, result.seconds
+        return None
     is_shunned = rpc.trust.is_blocked(peer) or rpc.shuns(peer) or rpc.first_weights.differs(peer)
-    return None if is_shunned else model, result.seconds
+    return None if is_shunned else model
 
 
 class Download:
@@ -83,80 +89,60 @@ class Download:
         """Go on with a model of about this age, until it is whole or nobody answers."""
         state, configured, size = self._state, self._rpc.config.gossip.codec, self._state.x.size
         weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
-        values, failures, self._steps_before = FIRST_VALUES, 0, state.own_steps
+        transfer, self._steps_before = Transfer(self._rpc, PART_VALUES, _EXTRA_S), state.own_steps
         is_fast = not state.times.is_slow and state.times.of(peer).claimed_bandwidth == math.inf
-        is_slow, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
-        tries = _FAILURES_MAX if state.is_downloading else _SMALL_TRIES
+        is_over, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
         own_generation = generation_of(state.age)
-        while failures < tries and self._is_wanted(age) and (sources := self._best_sources()):
-            if failures or is_slow or peer not in sources:
-                peer = sources[(sources.index(peer) + 1) % len(sources) if peer in sources else 0]
-            part, following = span(size, self._next, values)
+
+        def sources() -> Sequence[str]:
+            return self._best_sources() if not is_over and self._is_wanted(age) else ()
+
+        async def fetch_part(peer: str) -> bool:
+            nonlocal is_fast, is_over
+            part, following = span(size, self._next, transfer.count)
             is_free = is_fast and not self._rpc.throttle.plan and peer not in self._peers.metered
             codec = configured if configured in CODECS else "float32" if is_free else "int8"
-            nbytes = CODECS[codec].nbytes(min(values, size))
-            if not self._rpc.throttle.can_afford(nbytes):
-                return
-            timeout_s = _TIMEOUT_S * (1 + failures)
-            model, seconds = await self._pull(peer, Pull(codec, part), timeout_s)
+            nbytes = CODECS[codec].nbytes(min(transfer.count, size))
+            if is_over := not self._rpc.throttle.can_afford(nbytes):
+                return True
+            is_fast = False
+            result = await transfer.call(peer, Pull(codec, part), nbytes)
+            model = _model_in(result, self._rpc, peer)
             if model is None or model.payload is None or model.age < least_age:
-                values, failures, is_fast = max(values // 4, FIRST_VALUES // 4), failures + 1, False
-                await asyncio.sleep(_RETRY_S)
-                continue
+                return False
+            is_fast = result.seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
             # parts from before a restore and from after it make no model
             if self._next and generation_of(model.age) != self._generation:
                 self._next = 0
-                continue
+                return True
             self._generation = generation_of(model.age)
             start, kept = self._next * unit_of(size), state.kept_share(model.age)
             rest, own = weights[start:], state.x[start:]
             for at in chunks(model.payload.size):
                 rest[at] = caught_up(own[at], model.payload.values(at), kept)
                 await asyncio.sleep(0)
-            if generation_of(state.age) != own_generation:  # what made it catch up no longer holds
-                self.drop()
-                return
-            self._next, failures = following, 0
-            if seconds > SHORTEST_S:  # so that peers hear of a slow line before they fill it
-                state.times.on_transfer(peer, model.payload.nbytes, seconds)
-            is_slow = seconds > 3 * _PART_S
+            if is_over := generation_of(state.age) != own_generation:
+                self.drop()  # what made it catch up no longer holds
+                return True
+            self._next = following
+            if result.seconds > SHORTEST_S:  # so that peers hear of a slow line before they fill it
+                state.times.on_transfer(peer, model.payload.nbytes, result.seconds)
             self._rpc.throttle.on_download()
-            if not following:
+            if is_over := not following:
                 if self._is_wanted(model.age):
                     state.take_over(weights, model.age)
                     log.info("pulled the model of %s, age %d", peer[:8], steps_of(model.age))
                 self.drop()
-                return
-            is_fast = seconds < max(nbytes / MEDIUM_BYTES_PER_S, 0.1)
-            values = int(min(values * _PART_S / max(seconds, _PART_S / 4), PART_VALUES))
-            values = max(values, FIRST_VALUES // 4)
+            return True
+
+        tries = _FAILURES_MAX if state.is_downloading else _SMALL_TRIES
+        await transfer.fetch(sources, fetch_part, tries=tries, pause_s=_RETRY_S, peer=peer)
 
     def _best_sources(self) -> Sequence[str]:
         """Spare the peers with a data plan, and then leave out the suspects, if any remain."""
         sources = self._sources()
         sources = [one for one in sources if one not in self._peers.metered] or sources
         return [one for one in sources if self._peers.is_alive(one)] or sources
-
-    async def _pull(self, peer: str, request: Pull, timeout_s: float) -> tuple[Model | None, float]:
-        """As `pull`, but give up once the peer is suspected and there is a better source."""
-        loop = asyncio.get_running_loop()
-        timer: asyncio.TimerHandle
-
-        def check() -> None:
-            nonlocal timer
-            if self._peers.is_alive(peer) or peer in (self._best_sources() or [peer]):
-                timer = loop.call_later(_RETRY_S, check)
-            else:
-                limit.reschedule(loop.time())
-
-        timer = loop.call_later(_RETRY_S, check)
-        try:
-            async with asyncio.timeout(None) as limit:
-                return await pull(self._rpc, peer, request, timeout_s)
-        except TimeoutError:
-            return None, 0.0
-        finally:
-            timer.cancel()
 
     def _is_wanted(self, age: int) -> bool:
         """A node that goes on mixing meanwhile may catch up by an exchange.

@@ -8,10 +8,12 @@ import pytest
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import encode
+from p2pfl.core.events import Outcome
 from p2pfl.core.exchange import GossipState
+from p2pfl.core.exchange.catch_up import FIRST_VALUES
 from p2pfl.core.parameters.parts import size_of
 from p2pfl.core.wire.messages import Model
-from p2pfl.node.exchange.download import FIRST_VALUES, Download
+from p2pfl.node.exchange.download import Download
 from tests.core.world import gossip_state
 from tests.loop.programs import Loops
 
@@ -27,19 +29,21 @@ def download(
     own_age=0,
     blocked="",
     asleep="",
+    slow="",
     metered=(),
     kind=Downloading,
     meanwhile=lambda state: None,
 ):
     """Pull from "a" and "b", whose answers have these ages in turn, and the last one from then on.
 
-    All values of an answer equal its age. Returns the state, and each (peer, codec, size) asked.
+    All values of an answer equal its age; at age 0 the request times out. Returns the state, and
+    each (peer, codec, size) asked.
     """
     state, asked = gossip_state(np.zeros(SIZE), age=own_age, kind=kind), []
     suspects = set()
     peers = SimpleNamespace(metered=metered, is_alive=lambda peer: peer not in suspects)
 
-    async def call(peer, request, timeout_s, extensions):
+    async def call(peer, request, timeout_s):
         if peer == asleep:
             await asyncio.sleep(2.2)
             suspects.add(peer)
@@ -48,15 +52,20 @@ def download(
         meanwhile(state)
         asked.append((peer, request.codec, size))
         payload = encode("float32", np.full(size, age, np.float32), np.random.default_rng(0))
-        return SimpleNamespace(body=Model(age, payload if age else None), failure=None, seconds=0)
+        body, failure = (Model(age, payload), None) if age else (None, Outcome.TIMEOUT)
+        return SimpleNamespace(body=body, failure=failure, seconds=3.1 * (peer == slow))
 
     rpc = SimpleNamespace(
         call=call,
+        state=state,
+        peers=peers,
         config=NodeConfig(),
         shuns=lambda peer: False,
         first_weights=SimpleNamespace(differs=lambda peer: False),
         trust=SimpleNamespace(is_blocked=lambda peer: peer == blocked),
-        throttle=SimpleNamespace(plan=None, can_afford=lambda _: True, on_download=lambda: None),
+        throttle=SimpleNamespace(
+            plan=None, can_afford=lambda _: True, transfer_s=lambda _: 0, on_download=lambda: None
+        ),
     )
     pulling = Download(state, peers, rpc, lambda: ["a", "b"])
     Loops().play(lambda: pulling.run("a", AGE))
@@ -74,6 +83,12 @@ def test_a_part_needs_half_the_wanted_age_and_all_of_the_own(own_age, age, is_ta
 def test_after_a_failure_the_next_neighbour_is_asked_for_less():
     _, asked = download(0, AGE)
     assert asked[:2] == [("a", "float32", FIRST_VALUES), ("b", "int8", FIRST_VALUES // 4)]
+
+
+def test_after_a_slow_part_the_next_neighbour_is_asked_for_less_and_then_for_more():
+    _, asked = download(AGE, slow="a")
+    sizes = [(peer, size / FIRST_VALUES) for peer, _, size in asked]
+    assert sizes == [("a", 1), ("b", 0.5), ("b", 1), ("b", 0.5)]
 
 
 @pytest.mark.parametrize(("metered", "source"), [("a", ("b", "float32")), ("ab", ("a", "int8"))])

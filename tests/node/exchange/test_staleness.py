@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.node.exchange.download import FIRST_VALUES
+from p2pfl.core.exchange.catch_up import FIRST_VALUES
 from p2pfl.ports import Update
 from tests.node.swarm import NAMES, Quadratic, Swarm, virtual
 
