@@ -9,11 +9,14 @@ from __future__ import annotations
 
 import codecs
 import io
+import logging
 import re
 from collections.abc import Iterator
 from typing import Protocol
 
 from p2pfl.errors import ConfigError
+
+log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 2**18
 """Small enough for the cells of a chunk to stay in the processor's cache."""
@@ -120,17 +123,26 @@ class TextReader:
             ) from None
 
 
-def decode_text(data: bytes) -> str:
+def decode_text(data: bytes, *, warns: bool = True) -> str:
     """Decode a whole file that a person typed or pasted; a Markdown fence around it is blanked.
+
+    Args:
+        warns: log which code page was guessed, if any.
 
     Raises:
         ConfigError: it is not text, or mixes encodings.
     """
-    text = "".join(TextReader(io.BytesIO(data), len(data), len(data)))
+    reader = TextReader(io.BytesIO(data), len(data), len(data))
+    text = "".join(reader)
     if is_binary(text):
         raise ConfigError("it is not text; save it as plain text")
     if text.startswith("{\\rtf"):
         raise ConfigError("it is rich text (RTF); save it as plain text")
+    if warns and not (reader.encoding or "utf").startswith("utf"):
+        log.warning(
+            "a file that is not UTF-8 was read as %s; if its letters look wrong, save it as UTF-8",
+            reader.encoding,
+        )
     return _FENCE.sub(r"\1\2", text)
 
 

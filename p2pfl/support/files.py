@@ -97,13 +97,14 @@ def read_user_file(path: Path, what: str, limit: int = FILE_BYTES) -> bytes:
         raise ConfigError(f"{what} {path}: {error.strerror}; give its path") from None
 
 
-def read_user_text(path: Path, what: str, limit: int = FILE_BYTES) -> str:
+def read_user_text(path: Path, what: str, limit: int = FILE_BYTES, *, warns: bool = False) -> str:
     """Read a text that the user named, in any usual encoding; its lines end in line feeds.
 
     Args:
         path: its name.
         what: which file is meant, for the error's text.
         limit: bytes that it may have.
+        warns: of a guessed code page, which does not matter to keys and ids.
 
     Raises:
         ConfigError: it cannot be read, or is not text.
@@ -112,6 +113,6 @@ def read_user_text(path: Path, what: str, limit: int = FILE_BYTES) -> str:
 
     data = read_user_file(path, what, limit)
     try:
-        return decode_text(data)
+        return decode_text(data, warns=warns)
     except ConfigError as error:
         raise ConfigError(f"{what} {path}: {error}") from None

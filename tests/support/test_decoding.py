@@ -33,6 +33,12 @@ def test_code_pages_are_recognised(words, encoding):
     assert decode_text(words.encode(encoding)) == words
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1252"])
+def test_a_guessed_code_page_is_named(encoding, caplog):
+    decode_text(WESTERN.encode(encoding))
+    assert (f"was read as {encoding}" in caplog.text) == (encoding == "cp1252")
+
+
 @pytest.mark.parametrize("size", [4, 5, 6, 7])
 def test_a_chunk_may_end_within_a_character_or_a_line_end(monkeypatch, size):
     monkeypatch.setattr(text, "CHUNK_BYTES", size)

@@ -350,7 +350,7 @@ def read_study_file(path: Path, what: str) -> str:
             f"{what} {path} is too large, since a study has at most {STUDY_BYTES_MAX:,} bytes; "
             "give the right file, or have the study shortened"
         )
-    return read_user_text(path, what, STUDY_FILE_BYTES_MAX)
+    return read_user_text(path, what, STUDY_FILE_BYTES_MAX, warns=True)
 
 
 def read_given(given: str) -> tuple[str, Path | None]:

@@ -39,7 +39,7 @@ def test_toml_and_topologies(saved):
     assert load_rule(str(saved(GRAPH, "A.GraphML"))).text == load_rule("edges:a--b").text
 
 
-def test_keys_certificates_and_deny_lists(saved):
+def test_keys_certificates_and_deny_lists(saved, caplog):
     from cryptography.hazmat.primitives.serialization import Encoding
 
     assert SwarmKey.load(saved(f"# für uns\n\n{KEY.text}\n")) == KEY
@@ -50,6 +50,7 @@ def test_keys_certificates_and_deny_lists(saved):
         "f" * 32,
         "a" * 32,
     ]
+    assert not caplog.text, "a running node reads its key file again and again"
 
 
 @pytest.mark.parametrize("frame", ["{}", "Hello,\n\n{}\n\nRegards\n", '"{}".'])
