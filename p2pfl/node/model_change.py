@@ -16,7 +16,6 @@ from functools import partial
 from typing import Protocol
 
 from p2pfl.core.parameters import Layout
-from p2pfl.core.parameters.settings import Verdict
 from p2pfl.core.replication.documents import Document
 from p2pfl.core.results.listing import surplus
 from p2pfl.core.results.node_state import Denial
@@ -92,10 +91,6 @@ class NodeView:
     def has_met(self, peer: str) -> bool:
         """Whether a peer is a member that it knows first-hand."""
         return self._node.peers.has_met(peer)
-
-    def keep_apart(self, objection: Callable[[str], Verdict]) -> None:
-        """Give what says, by a peer's id, whether its weights must stay apart."""
-        self._node.rpc.settings.objection = objection
 
     def expect_new_model(self, is_expected: Callable[[], bool]) -> None:
         """Give what says whether an operator's decision may yet have the node replaced."""

@@ -76,7 +76,7 @@ class Analyst:
         self._doubted: set[str] = set()
         self._examined: Summary | None = None
         self._reader = SiteReader()
-        self._contradictions = Contradictions(waits=True)
+        self._contradictions = Contradictions()
         self._warned: set[tuple[str, str]] = set()
         self._news: dict[str, str] = {}
         self._told: dict[str, str] = {}

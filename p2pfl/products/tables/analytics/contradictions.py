@@ -55,14 +55,13 @@ def _shifts(site: KnownSite, other: KnownSite) -> Iterator[tuple[str, float]]:
 
 
 class Contradictions:
-    """What one member knows of them; it outlives the nodes that a new spec replaces.
+    """What one site knows of them; it outlives the nodes that a new spec replaces.
 
-    With a pinned spec, models could mix before any document has arrived. So a member that `waits`
-    mixes with a peer only after a review that has followed their first exchange of documents.
+    With a pinned spec, models could mix before any document has arrived. So a site mixes with a
+    peer only after a review that has followed their first exchange of documents.
     """
 
-    def __init__(self, *, waits: bool) -> None:
-        self._waits = waits
+    def __init__(self) -> None:
         self._reasons: dict[str, str] = {}
         self._reviewed: object = None
         self._checked: Collection[str] = ()
@@ -90,7 +89,7 @@ class Contradictions:
         def verdict(peer: str) -> Verdict:
             if reason := self._reasons.get(me) or self._reasons.get(peer):
                 return Verdict(False, reason)
-            if not self._waits or (peer in self._checked and me in self._checked):
+            if peer in self._checked and me in self._checked:
                 return Verdict()
             return Verdict(clock() > self._first_asked.setdefault(peer, clock()) + _PATIENCE_S)
 

@@ -18,8 +18,6 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.node.model_change import NodeView
 from p2pfl.ports import Checkpoint, StoredModel
-from p2pfl.products.tables.analytics.contradictions import Contradictions
-from p2pfl.products.tables.analytics.sites import SiteReader
 from p2pfl.products.tables.columns.table import name_key
 from p2pfl.products.tables.model.carry_over import carry_over
 from p2pfl.products.tables.model.network import Network
@@ -39,8 +37,6 @@ class RelaySpecs:
         self._config = config
         self._offers = reader_of(OFFER)
         self._spec = spec_of_model(found.about, found.path) if found else None
-        self._sites_reader = SiteReader()
-        self._contradictions = Contradictions(waits=False)
         self._followed: Offer | None = None
         self._changes: tuple[int, int, int] | None = None
         self._admitted: dict[str, Offer] = {}
@@ -61,7 +57,6 @@ class RelaySpecs:
     def begin(self, node: NodeView) -> None:
         """At a new node, go on offering the spec of the model, and withdraw any other."""
         self._changes, self._admitted, self._waits_until = None, {}, math.inf
-        node.keep_apart(self._contradictions.objection(node.id, node.clock))
         before = self._followed or self._offers.read(node.documents).get(node.id)
         self._followed = None
         if self._spec is None or self._config.fault_model == "byzantine":
@@ -76,8 +71,6 @@ class RelaySpecs:
         members, held = node.acquaintances(), node.documents_of_run()
         if self._changes != (latest := (node.documents.changes, len(members), len(held))):
             self._changes = latest
-            await node.executor(self._review, held)
-            node.keep_apart(self._contradictions.objection(node.id, node.clock))
             self._admitted = await node.executor(self._admissible_offers, held, members, node)
             self._best = await node.executor(best_offer, self._admitted.values())
         best = self._best
@@ -112,11 +105,6 @@ class RelaySpecs:
         initial = network.initial(np.random.default_rng(swarm_seed(self._config.swarm)))
         weights = carry_over(Network(old), found.saved.weights, network, initial)
         return None if weights is None else replace(found.saved, weights=weights)
-
-    def _review(self, documents: Sequence[Document]) -> None:
-        """A site of release 0.17 does not keep itself apart, and others would mix with it here."""
-        if self._config.fault_model == "crash":
-            self._contradictions.review(self._sites_reader.read(documents))
 
     def _offer(self, node: NodeView, offer: Offer) -> None:
         own = offer.model_copy(update={"is_pinned": False})

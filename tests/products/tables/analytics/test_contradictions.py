@@ -63,7 +63,7 @@ def test_chance_among_a_few_people_with_many_visits_is_no_contradiction():
 
 
 def test_a_peer_is_waited_for_until_it_is_compared_but_not_for_ever():
-    now, guard = 0.0, Contradictions(waits=True)
+    now, guard = 0.0, Contradictions()
     verdict = guard.objection("a", lambda: now)
     assert not (verdict("b").may_mix or verdict("silent").may_mix)
     guard.review(known({"a": patients(300), "b": patients(300, 1)}), {"relay"})
