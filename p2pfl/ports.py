@@ -133,7 +133,7 @@ class Teacher:
     ROW_SHARE = 0.49
     LABEL_SHARE = 0.25
     UNKNOWN_BELOW = 0.01
-    """Has no effect; learners written for release 0.14 may read it."""
+    """Has no effect; it stays because the manual of 0.18 shows it."""
 
     weights: Vector
     classes: NDArray[np.bool_]
@@ -601,7 +601,7 @@ class PeerAnnouncement:
         swarm, layout, version, name: what it announces of itself; None where not known.
         gone: it withdrew its record, or the record expired; it may still be alive.
         is_keyed: its swarm has a key, and `swarm` is that key's tag; None where not known.
-        name_tag: a digest of its swarm's name, if that has a key; release 0.17 announces none.
+        name_tag: a digest of its swarm's name, if that has a key.
     """
 
     addresses: tuple[str, ...]

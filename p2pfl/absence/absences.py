@@ -6,7 +6,7 @@ nearly all rows of a class are away, the learner distils it from the swarm's mea
 
 The extension `classes` has one byte that says whether its sender is paused, and then two lists with
 a byte for each class: the bit length of its own count, and of the absent members' that it knows.
-Nobody reads the second list, but 0.17 expects its length. The extension `away` names each member.
+Nobody reads the second list, but 0.18 expects its length. The extension `away` names each member.
 """
 
 from __future__ import annotations

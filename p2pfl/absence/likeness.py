@@ -5,7 +5,7 @@ each member's own updates add up to the way that the swarm's model has come. Wit
 also pull towards the member's own optimum, which the exchanges undo again and again.
 
 Each member judges its own updates, and says so in the extension `alike`. Data count as unlike
-wherever that is missing: at a task, a private member, or a release up to 0.17.
+wherever that is missing: at a task, or a private member.
 """
 
 from __future__ import annotations

@@ -41,7 +41,7 @@ _READERS_MAX = 16
 
 
 class NoRouteError(PeerError):
-    """The node `node` has the key, but takes no ring: it runs 0.17, or trusts no other member."""
+    """The node `node` has the key, but takes no ring: it trusts no other member."""
 
     def __init__(self, node: str) -> None:
         super().__init__(f"{node} takes no key ring")

@@ -55,7 +55,7 @@ class Spreading:
     """Makes a node's calls, and says in its status who lacks the key.
 
     Attributes:
-        unable: the ids that take no ring, since they run 0.17 or trust no other member.
+        unable: the ids that take no ring, since they trust no other member.
     """
 
     def __init__(self, holder: KeyHolder, node: Node, call: Call, rng: np.random.Generator) -> None:
@@ -202,7 +202,7 @@ class Spreading:
         return await self._call(address, key, sent, is_barred)
 
     def _on_unable(self, peer: str, key: SwarmKey) -> None:
-        """List a node that has the current key, so that it gets a later one after an upgrade."""
+        """List a node that has the current key, so that it gets a later one if it can."""
         if key == self._holder.ring.key:
             name = printable(self._node.peers.peer(peer).name)[:64]
             self._holder.confirm(peer, Member(name=name))

@@ -88,12 +88,7 @@ class Strangers:
             return False
         if not peer.is_keyed:
             return node.transport.authenticates and peer.swarm == node.config.swarm
-        # release 0.17 announces no tag of the name
-        return peer.name_tag == self._name_tag or (not peer.name_tag and self._is_member(peer))
-
-    def _is_member(self, peer: PeerAnnouncement) -> bool:
-        is_listed = self._holder is not None and peer.node in self._holder.ring.members
-        return is_listed or peer.node in self._node.member_record.known
+        return peer.name_tag == self._name_tag
 
     def _describe(self, peer: PeerAnnouncement, more: str = "") -> str:
         who, swarm = named(peer.name or "", peer.addresses[0]) + more, self._node.config.swarm

@@ -130,7 +130,7 @@ async def _key_or_name_differs(seen: PeerAnnouncement, swarm: str, held: Credent
         return ""
     if has_name:
         return "its swarm has this name, but another key; `p2pfl pair` joins the two"
-    # only the node can tell its swarm's name, and release 0.17 announces not even a tag of it
+    # only the node can tell its swarm's name
     replies = await request_statuses(seen.addresses, held)
     theirs = next((one.text("swarm") for one in replies if one.text("node") == seen.node), None)
     if theirs is None:

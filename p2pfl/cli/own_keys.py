@@ -107,7 +107,7 @@ class OwnKeys:
 
 
 def _is_named(seen: PeerAnnouncement, swarm: str, held: _Held) -> bool:
-    """One key can serve several swarms; release 0.17 announces no tag of the name."""
+    """One key can serve several swarms. A node that must be upgraded has no tag of the name."""
     return seen.name_tag == name_tag(swarm) if seen.name_tag else held.swarm == swarm
 
 

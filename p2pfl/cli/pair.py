@@ -164,8 +164,8 @@ def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:
 def _exceptions(answer: Mapping[str, Any]) -> Iterator[str]:
     if answer["unable"]:
         yield (
-            f"{_names(answer['unable'])} cannot take a new key, with p2pfl 0.17 or in robust mode, "
-            "and stays with whoever has the old one; upgrade it, or start it with a new invitation"
+            f"{_names(answer['unable'])} cannot take a new key in robust mode, and stays with "
+            "whoever has the old one; start it with a new invitation"
         )
     for one in answer["left_out"]:
         why = one["state"] if one["state"] in ("denied", "retired") else "not on the list"

@@ -281,7 +281,7 @@ def only_swarm(found: Sequence[Reached]) -> Reached:
     """
     swarms = {(one.swarm, one.name_tag): one for group in found for one in group.nodes}
     named = {one.swarm for one in swarms.values() if one.name_tag}
-    # a keyed node of release 0.17 announces no tag of the name
+    # a keyed node that must be upgraded announces no tag of the name, but is to be shown
     distinct = [one for one in swarms.values() if one.name_tag or one.swarm not in named]
     if len(distinct) > 1:
         own = own_keys()

@@ -58,7 +58,7 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
     restored, replaced, answer = how(state_dir, model)
     undo = replaced and model_id(replaced)
     warnings = [] if model == INITIAL else doubts(restored, replaced, list_models(state_dir))
-    if not costs:  # a node of p2pfl 0.16 tells them only now
+    if not costs:  # else they were announced before the restore
         warnings += answer["doubts"]
     if as_json:
         facts = {"model": model, "age": steps_of(restored.age), "replaced": undo}

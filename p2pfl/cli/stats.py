@@ -223,8 +223,6 @@ async def request_report(address: str, credentials: Credentials | None) -> Repor
             session(credentials, _TIMEOUT_S) as client,
             client.get(url, allow_redirects=False) as response,
         ):
-            if response.status in (404, 405):
-                raise NetworkError(f"{address} runs a p2pfl without statistics; upgrade it")
             response.raise_for_status()
             report = Report.model_validate_json(await read_body(response, _REPORT_BYTES_MAX))
     except (aiohttp.ClientError, OSError) as error:

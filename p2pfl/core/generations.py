@@ -13,7 +13,7 @@ NEGLIGIBLE_AGE = 0.05
 _STEP_BITS = 36
 """Enough for ten years at 200 steps a second, and for 131,072 generations."""
 GENERATION_MAX = 2**17 - 1
-"""The highest in which steps can be counted. Releases up to 0.15 can overshoot it by one."""
+"""The highest in which steps can be counted. A checkpoint of 0.15 may exceed it by one."""
 
 
 def generation_of(age: int) -> int:

@@ -268,9 +268,7 @@ class Speeds:
                 f"train.wait_for_slow = true at {of_fast}"
             )
         else:
-            advice = (
-                f"set train.wait_for_slow = true at {of_fast}; a loop needs a release after 0.17"
-            )
+            advice = f"set train.wait_for_slow = true at {of_fast}"
         return (
             f"the data of {weighting.names(node, slow)} count far less than their share, "
             f"beside up to {ratio:.0f} times as many steps at {of_fast}; {advice}"

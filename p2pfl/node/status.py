@@ -30,7 +30,7 @@ NO_DATA = "no data"
 _OVERDUE_S, _OVERDUE_CYCLES = 30.0, 10
 """A node that has contributed nothing for both of these does not count as training."""
 _METRICS_BYTES = 1 << 18
-"""Of JSON, for each of two models. The commands of p2pfl 0.14 read no status above 1 MiB."""
+"""Of JSON, for each of two models."""
 _ALARMS = {FALL: "score fell", CHANCE: "at chance"}
 _METRICS_IN_TEXT, _WARNINGS_MAX = 20, 100
 

@@ -88,7 +88,7 @@ class Hosting:
         if is_open_ended or now - self.attended_at < _ABANDONED_S:
             return set()
         if any(not self.peers.supports(peer, Capability.SEALS) for peer in self.peers.trainers()):
-            return set()  # training loops or earlier releases use the host
+            return set()  # training loops use the host
         return {node for node, one in sites.items() if one.members}
 
     def _vacate(self, newcomers: set[str], now: float) -> None:

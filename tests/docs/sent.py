@@ -193,7 +193,7 @@ PROTOCOL = names("""
     Note: adds averages_edits can_fall_back candidate fallback_round has_left incarnation is_done
         is_sealed members node offer place plan position receipt round_steps run serial wants
     NoteVersion: node version
-    Offer: generation is_pinned names_all reads sites version
+    Offer: generation is_pinned names_all sites version
     Offset: digest start
     Packet: body capabilities digests extensions floor incarnation layout recipient refutation
         revocations rumours sender statuses swarm

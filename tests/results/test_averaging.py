@@ -106,15 +106,15 @@ def test_exchanges_of_low_rank_make_the_sites_average():
 def test_a_site_that_states_no_lean_is_not_waited_for_and_still_signs(monkeypatch):
     trio, follow = Trio(), Averaging.follow
 
-    async def as_release_0_17(averaging):
+    async def unless_west(averaging):
         if averaging.sealing.ledger.own.name != "west":
             await follow(averaging)
 
-    monkeypatch.setattr(Averaging, "follow", as_release_0_17)
+    monkeypatch.setattr(Averaging, "follow", unless_west)
     assert trio.sealed() == WITHOUT_THIRD
 
 
-def test_a_statement_of_0_17_is_read_as_one_without_a_lean():
+def test_a_stored_statement_of_0_17_is_read_as_one_without_a_lean():
     statement = Statement("east", "0" * 16, has_data=True)
     fields = msgpack.unpackb(pack(replace(statement, leans=True)))
     assert unpack_statement(msgpack.packb(fields[:-3])) == statement

@@ -77,7 +77,7 @@ class Settings:
     """All settings of a model.
 
     Attributes:
-        items: at most `SETTINGS_MAX`, and after them the outputs, which release 0.3 passes over.
+        items: at most `SETTINGS_MAX`, and after them the outputs.
         is_trained: the model has taken steps, and its tensors among `items` have not changed.
     """
 

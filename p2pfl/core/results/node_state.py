@@ -95,7 +95,6 @@ class NodeState:
         retirements, denials: those that the record had.
         excluded: the ids for which it did not wait.
         baseline: never sent.
-        old_peers: the ids of the members that were last heard with a release before 0.4.
         is_just_restored: a restore has written this checkpoint, while the node was stopped.
         experiment: that of the checkpoint's model; p2pfl 0.17 did not store it.
     """
@@ -108,7 +107,6 @@ class NodeState:
     retirements: tuple[Retirement, ...] = ()
     excluded: tuple[str, ...] = ()
     baseline: Baseline | None = None
-    old_peers: tuple[str, ...] = ()
     denials: tuple[Denial, ...] = ()
     is_just_restored: bool = False
     experiment: Experiment | None = None

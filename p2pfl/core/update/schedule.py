@@ -35,11 +35,11 @@ _ALIKE = 2.0
 """What was learnt at one rate is safe at up to so many times that rate."""
 _LEVEL_EXTENSION, _IDLE_EXTENSION = "level", "idle"
 _OUT_OF_STEP, _IN_STEP = b"\x01", b"\x00"
-"""What an idle node says; releases up to 0.8 always send the first, and read neither."""
+"""What an idle node says."""
 _LAG_UPDATES, _LAG_SHARE = 4, 0.1
 """A level is that of a past update and is compared at the next, so it is a few updates old."""
 _FORMAT = struct.Struct("<fQ")
-"""The level, and a count of steps that only releases up to 0.6 read."""
+"""The level, and a count of steps that nobody reads; a peer expects the length."""
 _RATE_EXTENSION, _RATE_FORMAT = "rate", struct.Struct("<d")
 
 

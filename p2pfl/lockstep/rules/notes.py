@@ -113,7 +113,7 @@ class Note:
         has_left: it has no more to give, and has not stayed for the seal.
         adds: updates are added, not averaged; that must agree too.
         fallback_round: the run is over, and `position` has the model of this round again; else 0.
-        can_fall_back, averages_edits: always true; only 0.17 reads them.
+        can_fall_back, averages_edits: always true; they keep the places of the fields after them.
         place: its program's count of experiments, as in `Experiment`.
         loaded, loaded_mark: of its first weights, as in `Beginning`.
         program: a hash of how its script was started; 0 if it may take up any run.

@@ -1,8 +1,8 @@
 """Keeps the gossip of documents within this node's data plan.
 
 Peers tell a metered node of changes, but do not poll it, so it has to push its own changes. A peer
-that polls all the same, as release 0.17 does, is stopped by packets that lack the capability for
-documents. All peers get such packets while the plan is far ahead of its pace.
+that polls all the same, as while it awaits a secure sum, is stopped by packets that lack the
+capability for documents. All peers get such packets while the plan is far ahead of its pace.
 """
 
 from __future__ import annotations

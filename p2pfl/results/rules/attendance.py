@@ -165,7 +165,7 @@ class RunAttendance:
         met = {
             site.node: site.name
             for one in stating
-            if self._are_listed([site.name for site in one.met])  # release 0.5 only counts them
+            if self._are_listed([site.name for site in one.met])
             for site in one.met
             if one.epoch == ledger.own.epoch and not ledger.is_of_other_run(site.node)
         }

@@ -112,8 +112,7 @@ class Candidates:
         dates = Fact(SINCE, since), *other_date
         if own.proposal is not None and own.proposal.candidate == candidate:
             return (*self._facts, *dates)
-        # The proposer may run an earlier release. Those know no listed names, 0.4 does not say who
-        # trained the model, and 0.5 credits a site for its steps in earlier runs.
+        # The proposer may have been given no names of sites, or others.
         lacking = self._attendance.lacking_in(candidate.named.values())
         for seal in seals:
             if seal.candidate.model == candidate.model:

@@ -390,10 +390,7 @@ class Sealing:
         return opened[1]
 
     def _drops_a_site(self, candidate: Candidate) -> bool:
-        """Whether it ends the run without an absent site, although all have signed another model.
-
-        Release 0.4 proposes that after a new spec.
-        """
+        """Whether it ends the run without an absent site, though all have signed another model."""
         whole = [
             seal.candidate.model
             for seal in self.seals.current

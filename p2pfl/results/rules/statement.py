@@ -131,7 +131,7 @@ class Statement:
         met: the sites that were here when the run first had `members` of them; without rows.
         has_given_up: it asks for the end because a wait for other members has reached its limit.
         leans: its estimate of the mean leans towards some sites' data, so seals are to average it.
-            None up to release 0.17, which neither gives nor relays one.
+            None until it has stated that.
     """
 
     name: Name

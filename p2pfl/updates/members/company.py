@@ -131,7 +131,6 @@ class Company:
         stuck = self._limit_catching_up(wait, waited_s, now)
         given_up = self._limit_wait_for(wait.members, waited_s)
         self.missed_end.observe(is_waiting=bool(wait.text), has_begun=self.course.has_begun)
-        self._tell_of_old_hosts()
         return Findings(wait.text, given_up, self._too_late() or self._superseded() or stuck)
 
     def begin_anew(self) -> None:
@@ -391,16 +390,6 @@ class Company:
                     "%s, so the model may forget what only it knows, and the run end partial%s",
                     printable(text),
                     cure if self._node.learner.is_loop else "",
-                )
-
-    def _tell_of_old_hosts(self) -> None:
-        peers = self._node.peers
-        for host in {one.via for one in peers.reachability.indirect.values()} - self._told:
-            if not (peers.supports(host, Capability.UPDATES) or peers.has_data(host)):
-                self._told.add(host)
-                log.warning(
-                    "the updates of a run by epochs do not pass the host %s: upgrade p2pfl there",
-                    printable(peers.peer(host).name),
                 )
 
 

@@ -50,14 +50,12 @@ class Tally(Record):
 
     Attributes:
         true, predicted: the mean of the labels, and of the model's predictions.
-        can_scale: always true; only 0.17 reads it.
         sums: for the factor; None if the site has no held-out rows to give.
     """
 
     rows: Count
     true: tuple[Number, ...]
     predicted: tuple[Number, ...]
-    can_scale: bool = True
     sums: ScaleSums | None = None
 
 

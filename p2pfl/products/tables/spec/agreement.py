@@ -26,7 +26,7 @@ from p2pfl.products.tables.kinds.protocol import ColumnSpec, ColumnSummary
 from p2pfl.products.tables.spec.absent import fit_beside_absent
 from p2pfl.products.tables.spec.denials import Told
 from p2pfl.products.tables.spec.fitting import fit_spec
-from p2pfl.products.tables.spec.spec import VERSION, ClassLabel, NumberLabel, Spec
+from p2pfl.products.tables.spec.spec import ClassLabel, NumberLabel, Spec
 from p2pfl.products.tables.spec.summary import LabelSummary, Summary
 from p2pfl.support import shell
 from p2pfl.support.records import Count, Record
@@ -49,7 +49,6 @@ class Offer(Record):
         sites: ids of the nodes whose summaries went into it or into those.
         is_pinned: the site was started with it and takes no other.
         names_all: `sites` is complete; an offer that 0.3 has stored may lack some.
-        reads: the newest version of a spec that the site reads; 0.17 keeps to the lowest.
         without: ids of denied sites that the spec leaves out, though `sites` may list them.
         denials: those that the site knows; None in an offer that was stored before 0.17.
     """
@@ -60,7 +59,6 @@ class Offer(Record):
     sites: Annotated[tuple[_NodeId, ...], Field(max_length=_SITES_MAX)] = ()
     is_pinned: bool = False
     names_all: bool = False
-    reads: Count = VERSION
     without: Annotated[tuple[_NodeId, ...], Field(max_length=_SITES_MAX)] = ()
     denials: Annotated[Told, Field(max_length=_SITES_MAX)] | None = None
 

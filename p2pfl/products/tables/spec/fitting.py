@@ -126,7 +126,7 @@ def _label(sites: Sequence[Summary], previous: LabelSpec | None) -> LabelSpec:
 def _bounds(
     sites: Sequence[Summary], previous: LabelSpec | None
 ) -> tuple[float | None, float | None]:
-    """What holds at every site that shows its label; a site of 0.3 states no bounds."""
+    """What holds at every site that shows its label."""
     ranges = [(previous.low, previous.high)] if isinstance(previous, NumberLabel) else []
     for site in sites:
         if isinstance(site.label, CategorySummary):  # a few numbers, which it took for classes

@@ -23,7 +23,7 @@ KEPT_OUT = frozenset({IGNORED, GROUP, UNLISTED})
 """By the user's choice; see `Summary.naming_only`."""
 UNNAMED = "unnamed"
 UNTOLD = ""
-"""Stands for the reason of a node before 0.5, which tells none."""
+"""Stands for the reason where a summary tells none."""
 
 _CODES = {
     identifiers.IDENTIFIER: IDENTIFIER,

@@ -38,7 +38,7 @@ class Summary(Extended):
         negative: the values of its label that it counts as the class `negative`.
         is_withheld: the site publishes names only.
         low, high: no value of a label that is a quantity lies beyond them; None if none is told.
-        reasons: a code of `reasons.py` for each of `left_out`; None from a node before 0.5.
+        reasons: a code of `reasons.py` for each of `left_out`; None if they are not told.
         sketches: by `name_key`, of the categories with many levels; see `sketch.py`.
     """
 

@@ -80,7 +80,7 @@ class Message(NamedTuple):
         asks: the keys of the members whose updates it may need from the receiver.
         answers: the receiver's `asks`, as far as the sender has heard them.
         is_failing: its latest call to the receiver has failed.
-        unused: keeps the place of a field that 0.17 expects.
+        unused: keeps the place of the field after it.
         remedies: the bits of its `Remedies`.
     """
 

@@ -11,7 +11,7 @@ from enum import IntFlag
 
 
 class Remedies(IntFlag):
-    """One bit each. Bits 4 and 8 are not free: 0.17 takes them for signs of an outdated node."""
+    """One bit each."""
 
     NONE = 0
     COMMON_STEPS = 1

@@ -138,5 +138,5 @@ def test_absurd_sums_leave_the_weights_finite(value):
     size = abs(value)
     sums = {"gradient": value, "curvature": size, "impurity": 0, "expected": (size, 0)}
     sums |= {"growth": (value, 1), "residuals": (-value, value)}
-    tally = Tally(rows=9, true=(1, 0), predicted=(0, 1), can_scale=True, sums=sums)
+    tally = Tally(rows=9, true=(1, 0), predicted=(0, 1), sums=sums)
     assert np.isfinite(drafted([one], one.initial(), lambda _: [tally.pack()])[0]).all()
