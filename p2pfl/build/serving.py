@@ -79,7 +79,7 @@ class Serving:
         reason = result.reason if name is None else _BY_NAME
         name = result.name if name is None else name
         kept_at = node.keeper.kept_at(name) if node.keeper else None
-        version = kept_at or (state.version, state.age, has_stopped)
+        version = kept_at or (state.weights.version, state.age, has_stopped)
         known, began = self._copies.get(name), time.monotonic()
         if known and known.version == version:
             taken_at = known.model.taken_at if kept_at else time.time()
@@ -116,7 +116,7 @@ class Serving:
                 raise ConfigError(f"the model '{name}' has another shape; use `p2pfl export`")
             return kept
         own = node.learner.state_without_moments()
-        return Checkpoint(node.state.x, None, None, node.state.age, 0, 0, learner=own)
+        return Checkpoint(node.state.weights.read(), None, None, node.state.age, 0, 0, learner=own)
 
     def _arrays(self, model: Checkpoint) -> dict[str, NDArray[Any]]:
         """Copy the shared and the local values."""

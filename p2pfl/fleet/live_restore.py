@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps, next_generation
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
+from p2pfl.core.weights import Cause
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.fleet.restore_rules import INITIAL, private_choice, restored_age
 from p2pfl.fleet.restoring import Restoring
@@ -77,7 +77,7 @@ class LiveRestore:
         origins = self._restoring.origins
         age = restored_age(chosen.age, next_generation(self._highest_generation()))
         origins.own = origins.own.restored(node.id, self._node.today(), is_anew=is_anew)
-        state.replace_model(chosen.weights.copy(), age, Cause.RESTORE)
+        state.weights.replace(chosen.weights.copy(), age, Cause.RESTORE)
         if node.current_run is not None:
             of_chosen = chosen.provenance
             node.current_run.on_restored({*of_chosen.contributors, *of_chosen.trained_by})

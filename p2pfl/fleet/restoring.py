@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.absence.shared_model import SharedModel
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
-from p2pfl.core.exchange.replica import KEPT, Cause
+from p2pfl.core.exchange.replica import KEPT
 from p2pfl.core.generations import age_of, generation_of, is_behind, steps_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.origin import Origin
@@ -24,6 +24,7 @@ from p2pfl.core.results.provenance import (
     SHARED,
     Provenance,
 )
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.fleet.origins import Origins
 from p2pfl.models.keeper import Keeper
@@ -71,7 +72,7 @@ class Restoring:
             on_anew=keeper.best.begin_anew,
         )
         self.capabilities: int = Capability.ORIGINS.value if node.config.shares_decisions else 0
-        node.state.before_replacement.append(self.before_replacement)
+        node.state.weights.before_replacement.append(self.before_replacement)
         node.state.is_stranger = self.origins.is_stranger
         if self.capabilities:
             node.rpc.weights_riders.append(self.origins)
@@ -156,7 +157,7 @@ class Restoring:
         usual = _UNMIXED_CYCLES * state.cycle_steps
         has_missed = state.mean.missed_steps > max(usual, SETTLING_STEPS)
         if present.has_mean and (unestimated > usual or has_missed):
-            return state.x, present.of_model(LATEST)
+            return state.weights.read(), present.of_model(LATEST)
         return keeper.present(), present.of_model(MEAN).with_last_score()
 
     def _raise_generation(self, generation: int) -> None:

@@ -18,7 +18,6 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership.peer_table import PeerTable
@@ -27,6 +26,7 @@ from p2pfl.core.parameters.initial import Beginning, beginning_of
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import HISTORY, SHARED, Provenance
 from p2pfl.core.results.seal import TRAINED, Seal
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Reason
 from p2pfl.errors import WireError
 from p2pfl.lockstep import wording
@@ -94,10 +94,10 @@ class Member:
         """Look for the other members; the arguments are fields of `Note`."""
         config, stored = self.config, self.results.sealed
         settings = self.learner.settings.encoded
-        model = self.links.blobs.hold(self.state.x.view(np.uint8))
+        model = self.links.blobs.hold(self.state.weights.writable().view(np.uint8))
         first, experiment = Beginning(0, 0, 0), self.links.rpc.experiments.own
         if self.state.age == 1:  # new weights have no age, and a higher one decides by itself
-            first = beginning_of(self.learner.layout, self.state.x)
+            first = beginning_of(self.learner.layout, self.state.weights.read())
         own = Note(
             node=self.me,
             name=printable(config.name),
@@ -118,7 +118,9 @@ class Member:
             loaded_mark=first.loaded_mark.to_bytes(8) if first.loaded_mark else b"",
         )
         wait_s = 60 * config.stop.wait_minutes
-        self.rounds = Rounds(own, self.links.blobs, model_bytes=self.state.x.nbytes, wait_s=wait_s)
+        self.rounds = Rounds(
+            own, self.links.blobs, model_bytes=self.state.weights.nbytes, wait_s=wait_s
+        )
         self.links.on_news = self._observe
         self._let_wait()
 
@@ -349,7 +351,7 @@ class Member:
         self._warn(f"what {self.peers.peer(source).name} sent is left out: {why}")
 
     async def _add(self, terms: tuple[Term, ...]) -> None:
-        rounds, blobs, x = self._rounds, self.links.blobs, self.state.x
+        rounds, blobs, x = self._rounds, self.links.blobs, self.state.weights.writable()
         own = rounds.own
         assert own.plan is not None
         updates = []
@@ -380,14 +382,14 @@ class Member:
         rounds.on_added(terms, blobs.hold(x.view(np.uint8), hasher.digest()))
         for term, update in zip(terms, updates, strict=True):
             blobs.hold(update.data, term.update.digest)  # a note may have changed meanwhile
-        self.state.adopt_age(rounds.own.position.age)
+        self.state.weights.age = rounds.own.position.age
         is_in_vain = rounds.absences.owing and not rounds.unheard()
         if is_in_vain and not (was_owed or own.is_done or rounds.own.is_final):
             self._warn(wording.absent(rounds))
 
     async def _keep_for_fallback(self) -> None:
         """Copy the model that all have trained, before a stand-in is added to it."""
-        position, copy = self._rounds.own.position, self.state.x.copy()
+        position, copy = self._rounds.own.position, self.state.weights.copy()
         self._rounds.absences.begin(position)
         self.links.blobs.hold(copy.view(np.uint8), position.model)
         self._private_before_absence = self.learner.state_without_moments()
@@ -400,7 +402,7 @@ class Member:
             provenance = self.provenance()
             # the name `shared` stays with the earlier model, also where nobody saw the absence
             provenance = replace(provenance, steps_apart=max(provenance.steps_apart, 1))
-            await self.results.keep(self.state.x, provenance, HISTORY)
+            await self.results.keep(self.state.weights.read(), provenance, HISTORY)
             later_id = model_id(provenance)
         before = rounds.absences.before
         if before is not None and before.model == note.position.model:
@@ -413,17 +415,17 @@ class Member:
         if position.model != before.position.model:
             data = self.links.blobs.get(position.model)
             assert data is not None
-            if data.size != self.state.x.nbytes or not is_finite(_weights(data)):
+            if data.size != self.state.weights.nbytes or not is_finite(_weights(data)):
                 self._reject(position.model, note.node, "model has another size, or is not finite")
                 return
             if note.fallback_round:
                 await self._leave_last_model(note)
             else:
                 self._warn(wording.repaired(before, note))
-            self.state.replace_model(_weights(data), position.age, Cause.COMMON_MODEL)
+            self.state.weights.replace(_weights(data), position.age, Cause.COMMON_MODEL)
             self.links.blobs.hold(data, position.model)  # a note may have changed meanwhile
         rounds.on_taken(note)
-        self.state.adopt_age(position.age)
+        self.state.weights.age = position.age
 
     # --- the seal --------------------------------------------------------------------------------
 
@@ -447,7 +449,7 @@ class Member:
         seal = None if rounds.own.is_sealed else ending.seal()
         if seal is not None:
             found = None if self._evaluation is _UNSCORED else self._evaluation
-            await self.results.keep_sealed(self.state.x, seal, found)
+            await self.results.keep_sealed(self.state.weights.read(), seal, found)
             self.seal = seal
             rounds.state(is_sealed=True)
             if rounds.absences.owing:

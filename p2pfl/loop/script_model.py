@@ -274,7 +274,7 @@ class ScriptArrays(ScriptModel):
         """Return the node's weights as new arrays."""
         if self.is_final:
             return super().sync(edits)
-        self._synced = self._node.state.x.copy()
+        self._synced = self._node.state.weights.copy()
         return self._arrays.tree(self._synced)
 
     @contextmanager

@@ -195,7 +195,7 @@ class Keeper:
 
     def present(self) -> Vector:
         """Return the swarm's mean, or the own weights of a node that is alone; both may change."""
-        return self._state.swarm_model() if self._has_mean() else self._state.x
+        return self._state.swarm_model() if self._has_mean() else self._state.weights.read()
 
     def _has_mean(self) -> bool:
         is_shared = self.shared is not None and self.shared.is_current()
@@ -243,7 +243,7 @@ class Keeper:
 
     def _weights(self, name: str) -> Vector:
         if name in (MEAN, LATEST):
-            return self.present() if name == MEAN else self._state.x
+            return self.present() if name == MEAN else self._state.weights.read()
         return (self._in_memory(name) or self.store.load(name)).weights
 
     def _in_memory(self, name: str) -> Checkpoint | None:

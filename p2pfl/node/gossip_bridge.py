@@ -8,11 +8,8 @@ may touch them.
 
 from __future__ import annotations
 
-import numpy as np
-
-from p2pfl.core.exchange.replica import Cause
-from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.parameters import Vector
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.node.components import Components
 from p2pfl.node.work import Spawn
@@ -24,22 +21,15 @@ class GossipBridge:
     def __init__(self, node: Components, spawn: Spawn) -> None:
         self._node = node
         self._state = node.state
+        self._weights = node.state.weights
         self._spawn = spawn
         self._before_mixing: Vector | None = None
 
     def take_weights(self) -> Vector:
-        """End the gossip, free its buffers, and return the weights that the run begins from."""
-        state = self._state
-        if state.mixes or list(state.open_exchanges):  # those under way end on the old array
-            state.replace_model(state.x.copy(), state.age, Cause.COMMON_MODEL)
-        state.mean, state.cues, state.directions = SwarmMean(), None, None
-        state.rule.reset(state.mixes)
-        if state.rule.batch_norm is not None:  # the run corrects the layers in its own way
-            state.rule.batch_norm.end()
-            state.rule.batch_norm = None
-        state.rule.base.weights = np.empty(0, np.float32)
+        """End gossip's cycles, and return the weights that the run changes from now on."""
+        self._state.end_training()
         self._node.calls.end_cycle()
-        return state.x
+        return self._weights.writable()
 
     # --- guests ----------------------------------------------------------------------------------
 
@@ -50,23 +40,23 @@ class GossipBridge:
 
     def mix(self, weights: Vector) -> Vector | None:
         """Offer these weights to the guests; return what they have mixed in since the last call."""
-        state, flows = self._state, None
+        own, flows = self._weights, None
         if self._before_mixing is None:
-            state.x = weights.copy()
+            own.move_to(weights.copy())
         else:
-            flows = state.x - self._before_mixing
+            flows = own.read() - self._before_mixing
             weights += flows
-            state.x[:] = weights
+            own.writable()[:] = weights
         self._before_mixing = weights
-        state.on_written()
+        own.on_written()
         self._spawn(self._node.initiator.after_cycle(), name="exchanges")
         return flows if flows is not None and flows.any() else None
 
     def stop_mixing(self, common: Vector) -> None:
         """Make the run's common model the node's weights again."""
-        if self._state.x is not common:
+        if self._weights.writable() is not common:
             self._before_mixing = None
-            self._state.replace_model(common, self._state.age, Cause.COMMON_MODEL)
+            self._weights.replace(common, self._weights.age, Cause.COMMON_MODEL)
 
     # --- counts ----------------------------------------------------------------------------------
 
@@ -75,7 +65,7 @@ class GossipBridge:
         state = self._state
         state.rule.on_update(steps, rate)
         state.count_steps(steps, state.cycle_s)
-        state.adopt_age(min(state.age + steps, AGE_MAX))
+        self._weights.age = min(self._weights.age + steps, AGE_MAX)
 
     def record_cycle(self, steps: int, loss: float, seconds: float, rate: float) -> None:
         """Count a script's steps, and write them to the status and the journal."""
@@ -87,13 +77,13 @@ class GossipBridge:
 
     def raise_age(self, age: int) -> int:
         """Raise the model's age in steps to at least this one, and return it."""
-        self._state.adopt_age(max(self._state.age, age))
-        return self._state.age
+        self._weights.age = max(self._weights.age, age)
+        return self._weights.age
 
     def on_changed(self) -> None:
         """Record that the common model has changed, so that no earlier copy is taken for it."""
-        self._state.on_written()
+        self._weights.on_written()
 
     def on_replaced(self) -> None:
         """Record that unrelated weights have replaced the model, so that a script is warned."""
-        self._state.lineage += 1
+        self._weights.begin_lineage()

@@ -43,7 +43,7 @@ class ModelWriter:
     """
 
     def __init__(self, node: Components, store: ModelStore, executor: Executor) -> None:
-        config, model_bytes = node.config, node.state.x.nbytes
+        config, model_bytes = node.config, node.state.weights.nbytes
         self.pending: dict[str, Checkpoint] = {}
         self.errors: dict[str, OSError] = {}
         self._config = config

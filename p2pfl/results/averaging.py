@@ -225,7 +225,7 @@ class Averaging:
     def _ask(self, average: Average, now: float) -> None:
         """Name the next sites; large estimates come one by one, so that nobody holds many."""
         sealing = self.sealing
-        at_once = max(LARGE_VALUES // self.state.x.size, 1)
+        at_once = max(LARGE_VALUES // self.state.weights.size, 1)
         routes = tuple(filter(None, map(self._route, average.lacking[:at_once])))
         before = sealing.ledger.own.collection or Collection(average.age, (), 0)
         asked = replace(before, routes=routes)

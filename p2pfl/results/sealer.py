@@ -582,5 +582,5 @@ class Sealer:
         if self.config.fault_model != "byzantine" or proposal.candidate.ending:
             return True
         own = state.swarm_model()
-        moved = math.sqrt(squared(state.x - own))
+        moved = math.sqrt(squared(state.weights.read() - own))
         return math.sqrt(squared(weights - own)) <= state.distances.clip() + 2 * moved

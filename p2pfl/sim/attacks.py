@@ -72,7 +72,7 @@ class AdversaryView:
             self._at_ns, honest = now_ns, [node.state for _, node in self.honest()]
             self._stack, self._mean = np.empty((0, 1), np.float32), None
             if honest:
-                self._stack = np.stack([state.x for state in honest])
+                self._stack = np.stack([state.weights.read() for state in honest])
                 self._mean = self._stack.mean(axis=0)
                 cycle_s = float(np.mean([state.cycle_s for state in honest]))
                 self._remember(now_ns, self._mean, int(1e9 * cycle_s))
@@ -361,7 +361,7 @@ def flood(attacker: Attacker, node: Node) -> None:
         turn = int(adversary.view.now / _TURN_S) * (1 + adversary.members[1])
         order = sorted(adversary.view.places).index(attacker.place)
         victim, _ = victims[(turn + order) % len(victims)]
-        _send(attacker, victim, _exchange(node, attacker, node.state.x, node.id))
+        _send(attacker, victim, _exchange(node, attacker, node.state.weights.read(), node.id))
 
 
 def sybils(attacker: Attacker, node: Node) -> None:
@@ -372,7 +372,7 @@ def sybils(attacker: Attacker, node: Node) -> None:
         name = hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
         attacker.sybil_ids[name] = None
         victim, _ = victims[int(attacker.rng.integers(len(victims)))]
-        _send(attacker, victim, _exchange(node, attacker, -node.state.x, name))
+        _send(attacker, victim, _exchange(node, attacker, -node.state.weights.read(), name))
 
 
 def replays(attacker: Attacker, _: Node) -> None:

@@ -186,7 +186,7 @@ class ByzantineTransport:
         adversary, node = self.adversary, self.node
         if adversary.attack.forge is None or node is None:
             return None
-        own = node.state.x
+        own = node.state.weights.read()
         if self._old is None:
             self._old = own.copy()
         received = self._received if self._received is not None else own
@@ -224,10 +224,10 @@ class ByzantineTransport:
         """Return the request to send in place of the node's own."""
         adversary = self.adversary
         other = adversary.view.node(packet.recipient)
-        theirs = None if other is None else other.state.x
+        theirs = None if other is None else other.state.weights.read()
         fake = self.forge_model(theirs)
         if adversary.adaptive == "reach" and fake is not None and other is not None:
-            theirs = other.state.x
+            theirs = other.state.weights.read()
             fake = theirs + clip_norm(fake - theirs, _MARGIN * adversary.view.reach(other))
         payload = request.payload
         if fake is not None:
@@ -265,7 +265,7 @@ class ByzantineTransport:
         if node is None or not others or not isinstance(request, Exchange):
             return
         other = others[int(self.rng.integers(len(others)))]
-        opposite = np.float32(-self.adversary.strength) * node.state.x
+        opposite = np.float32(-self.adversary.strength) * node.state.weights.read()
         body = replace(request, payload=encode(request.payload.codec, opposite, self.rng))
         packet = replace(packet, recipient=other.disk.node, rumours=(), body=body)
         self.send(other.address, self._sign(packet))

@@ -97,7 +97,7 @@ def test_a_stall_of_seconds_leaves_the_served_model_as_good_as_it_was():
         assert a.node.keeper.latest().has_mean
         assert served_accuracy(a) > before - 0.02
         # a restore at this moment would keep the weights, which have the missed training
-        assert a.node.restoring.present()[0] is a.node.state.x
+        assert a.node.restoring.present()[0] is a.node.state.weights.read()
         await asyncio.sleep(10)
         assert describe(a.node)["replaced"] is None
 

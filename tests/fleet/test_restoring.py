@@ -9,8 +9,8 @@ import pytest
 
 from p2pfl.cli.models import describe_provenance
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import age_of, generation_of, steps_of
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError, LearnerError
@@ -245,10 +245,10 @@ def test_a_download_does_not_undo_a_restore_that_has_come_since():
         await run(world, a, b, seconds=3)
         state, download = a.node.state, a.node.puller.download
         state.catching_up.fall_behind()
-        b.node.state.age += 1000
+        b.node.state.weights.age += 1000
         pulling = asyncio.ensure_future(download.run(b.node.id, b.node.state.age))  # noqa: TID251
         await asyncio.sleep(0)
-        state.replace_model(np.zeros_like(state.x), age_of(1, 1), Cause.RESTORE)
+        state.weights.replace(np.zeros_like(state.x), age_of(1, 1), Cause.RESTORE)
         await pulling
         assert generations(a) == [1]
 

@@ -290,7 +290,7 @@ def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_
     stop = swarm._session.thread.stop
 
     def mix_and_stop():
-        swarm._session.state.x += 5
+        swarm._session.state.x[:] += 5
         swarm._session.state.mixes += 1
         stop()
 

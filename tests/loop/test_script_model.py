@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from p2pfl.core.weights import Weights
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
@@ -36,7 +37,7 @@ def seen(model):
 
 @pytest.fixture
 def node():
-    state = SimpleNamespace(x=vector(1), age=1, mixes=0)
+    state = SimpleNamespace(weights=Weights(vector(1)), age=1, mixes=0)
     return SimpleNamespace(state=state, scratch=lambda size: np.empty(size, np.uint8))
 
 
@@ -72,7 +73,7 @@ def test_the_own_weights_come_back_from_their_copy_or_the_node(module, node, is_
     set_aside = module.copy_aside if is_copied else None
     module.show(kept(7, has_mean=not is_earlier), set_aside, is_earlier=is_earlier)
     assert seen(module) == (Holds.SHOWN, 7, 70 if is_earlier else 10)
-    node.state.x[:] = 2
+    node.state.weights.writable()[:] = 2
     module.put_back()
     assert seen(module) == (Holds.OWN, 1 if is_copied else 2, 10)
     module.held().w.data.fill_(3)
@@ -111,7 +112,7 @@ def test_writes_to_shown_buffers_stay_and_those_to_parameters_only_if_asked(modu
 
 def test_edits_are_set_aside_from_the_nodes_weights_and_come_back_once(module, node):
     module.held().w.data += 0.5
-    node.state.x[:] = 2
+    node.state.weights.writable()[:] = 2
     assert module.sync(node.learner.edits()).w == 2
     module.show(kept(7), is_earlier=False)
     module.put_back()
@@ -197,7 +198,8 @@ def test_only_a_module_is_changed_in_place_and_only_arrays_are_mixed(module, arr
 
 @pytest.mark.parametrize("is_final", [False, True])
 def test_arrays_are_shown_beside_the_own_until_gossip_is_closed(arrays, node, is_final):
-    arrays.is_final, node.state.x = is_final, vector(2)
+    arrays.is_final = is_final
+    node.state.weights.move_to(vector(2))
     assert arrays.sync({})["w"] == 2
     assert seen(arrays) == (Holds.OWN, 2 if is_final else 1, 10)
     assert show(arrays)["w"] == 7
@@ -206,7 +208,7 @@ def test_arrays_are_shown_beside_the_own_until_gossip_is_closed(arrays, node, is
 
 
 def test_a_report_is_of_the_synced_arrays_until_the_next_step(arrays, node):
-    node.state.x[:] = 2
+    node.state.weights.writable()[:] = 2
     arrays.sync({})
     node.state.x[:] = 3
     assert arrays.evaluated(is_best=True) == 2

@@ -16,6 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
+from p2pfl.core.weights import Weights
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.learning.datasets import digits
 from p2pfl.loop.background.arrays import ArrayWeights
@@ -188,18 +189,21 @@ def test_every_change_of_arrays_reaches_the_swarm_exactly_once(loops):
 @pytest.mark.parametrize("is_catch_up", [False, True])
 def test_reading_the_mixed_arrays_does_not_undo_the_mixing(is_catch_up):
     learner = LoopLearner(weights := ArrayWeights(np.zeros(1), None, {}), None, 0)
-    node = SimpleNamespace(x=np.zeros(1, np.float32), mixes=0, age=0, is_giving_way=False)
+    owner = Weights(x := np.zeros(1, np.float32))
+    node = SimpleNamespace(weights=owner, mixes=0, age=0, is_giving_way=False)
     learner.load(node)
     learner.advance(node, 1, None)
-    node.x, node.mixes = np.add(node.x, 100, out=None if is_catch_up else node.x), 1
+    x, node.mixes = np.add(x, 100, out=None if is_catch_up else x), 1
+    if is_catch_up:
+        owner.move_to(x)
     own = weights.tree()
     learner._requests.put(None)
     learner.flush(node, 0)
-    node.x += learner.step(node.x, 1, None).delta
+    x += learner.step(x, 1, None).delta
     weights.take(own)
     learner.advance(node, 1, None)
-    node.x += learner.step(node.x, 1, None).delta
-    assert node.x == weights.tree() == 100
+    x += learner.step(x, 1, None).delta
+    assert x == weights.tree() == 100
 
 
 def test_a_container_that_jax_knows_keeps_its_type(monkeypatch):

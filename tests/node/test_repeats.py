@@ -30,7 +30,7 @@ async def test_an_equal_model_is_only_sampled_and_a_changed_one_is_mixed(swarm):
 
     await models_sent()
     assert await models_sent() < 0.02
-    peer.state.x += 0.01
+    peer.state.x[:] += 0.01
     assert await models_sent() > 1
     node.state.x[7] += 1  # a sample would hardly find it
     node.state.own_steps += 1
@@ -49,14 +49,14 @@ async def test_an_update_that_the_peers_exchange_has_carried_is_not_sent_again(s
     node, peer, third = await quiet_nodes(swarm, 3, LARGE_VALUES, gossip=FLOAT32)
 
     async def sent_after_a_call(partner):
-        node.state.x += 1
+        node.state.x[:] += 1
         node.state.own_steps += 1
         assert await sent_by_exchange(peer, node) > 1
         return await sent_by_exchange(node, partner)
 
     assert await sent_after_a_call(peer) == 0
     assert np.array_equal(node.state.x, peer.state.x)
-    peer.state.x += 1
+    peer.state.x[:] += 1
     assert await sent_by_exchange(node, peer) > 1, "the next exchange finds the peer's news"
     assert await sent_after_a_call(third) > 1
     peer.state.own_steps += 1

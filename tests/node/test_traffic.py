@@ -82,7 +82,7 @@ async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
     await asyncio.sleep(slow_from_s)
     limit(node, 125e3)
     await asyncio.sleep(20)
-    node.state.x += normal(30_000, 1) / 10
+    node.state.x[:] += normal(30_000, 1) / 10
     await asyncio.sleep(10)
     assert swarm.vectors().std(0).mean() < 0.002
     limit(node, None)

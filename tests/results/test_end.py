@@ -215,7 +215,7 @@ def test_a_restored_model_replaces_the_others_whatever_their_age(tmp_path, train
         await run.world.stop(east)
         saved = east.disk.load()
         east.disk.save(replace(saved, age=age_of(2, saved.age)), east.disk.newest_layout)
-        north.node.state.age = age_of(1, trained_on)
+        north.node.state.weights.age = age_of(1, trained_on)
         lineage = north.node.state.lineage
         run.start(east)
         await until(lambda: stored_seal(north) and stored_seal(north).candidate.epoch == (1, 2))

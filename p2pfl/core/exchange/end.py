@@ -35,6 +35,7 @@ from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import FlowWatcher
 from p2pfl.core.update.rule import UpdateRule
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import (
     Flow,
 )
@@ -116,6 +117,12 @@ class End(Replica):
         steps = self.cycle_steps if learning_rate > 0 else 0
         # a long cycle may have as many more steps, so cutting its time would overstate the pace
         self.rule.on_cycle(steps, smoothed(usual_s, seconds), self.times.median_s(), now)
+
+    def end_training(self) -> None:
+        """As `Replica.end_training`; exchanges that are under way end on the old array."""
+        if self.mixes or list(self.open_exchanges):
+            self.weights.replace(self.weights.copy(), self.age, Cause.COMMON_MODEL)
+        super().end_training()
 
     def max_reply_weight(self) -> float:
         """Return the largest mixing weight available for a reply; 0 if it is negligible."""

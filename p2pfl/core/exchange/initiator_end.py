@@ -79,7 +79,7 @@ class InitiatorEnd(End):
         exchange.asked = Asked(side, np.empty(shapes.basis_at.stop, np.uint8), [])
         encoded = Encoded(LOW_RANK, data.size, data, shapes=shapes.packed)
         work = low_rank_flows.request_work(exchange.asked, self.x, data, self._rng)
-        return Snapshot(encoded, self._version, self.age, self.own_steps, now, work, users=1)
+        return Snapshot(encoded, self.weights.version, self.age, self.own_steps, now, work, users=1)
 
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
         """Build the request of an open exchange."""
@@ -186,7 +186,7 @@ class InitiatorEnd(End):
         shapes = asked.side.shapes if asked else None
         watchers = self._watchers(exchange.peer, flow, taken, shapes, exchange.sent)
         exchange.is_settling = True
-        self._version += 1
+        self.weights.on_written()
 
         def close() -> None:
             self.open_exchanges.close(exchange)

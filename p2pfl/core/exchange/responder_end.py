@@ -237,7 +237,7 @@ class ResponderEnd(End):
         )
         cached = self.reply_cache.keep(peer, incarnation, flow, now)
         cached.is_mixing = True
-        self._version += 1
+        self.weights.on_written()
 
         def finalize(is_whole: bool) -> None:
             cached.is_mixing = False

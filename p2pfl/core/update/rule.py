@@ -247,6 +247,14 @@ class UpdateRule:
         for stage in self._stages:
             stage.reset()
 
+    def end(self, mixes: int) -> None:
+        """Free the stages' arrays, and leave BatchNorm to the mode that trains from now on."""
+        self.reset(mixes)
+        if self.batch_norm is not None:
+            self.batch_norm.end()
+            self.batch_norm = None
+        self.base.weights = np.empty(0, np.float32)
+
     # --- exchanges -------------------------------------------------------------------------------
 
     def extensions(self, body: Body, request: Packet | None, now: float) -> dict[str, bytes]:

@@ -231,12 +231,12 @@ class LoopLearner(Learner):
         elif has_changed := self._cues.take_flows():
             self.weights.wait()  # before the cost is timed
             with self._cues.work, nullcontext() if self.weights.is_exact else self._writing():
-                self._copy.refresh(mixed.x, has_changed)
+                self._copy.refresh(mixed.weights.read(), has_changed)
 
     def _is_due(self, mixed: GossipState) -> bool:
         plan, seconds = self._cues.plan, self._clock() - self._handed_at
         age = mixed.own_steps if mixed.is_giving_way else mixed.age
-        if self._cues.is_called or not age or not self._copy.stems_from(mixed.x):
+        if self._cues.is_called or not age or not self._copy.stems_from(mixed.weights.read()):
             return True
         if seconds < plan.least_s:
             if self._steps >= self._steps_max or plan.training_s < plan.least_s:

@@ -67,7 +67,7 @@ class WorkingCopy:
 
     def load(self, mixed: GossipState) -> None:
         """Set z to x; requires that the node has all steps."""
-        x, self._origin, self._mixes = mixed.x, None, mixed.mixes
+        x, self._origin, self._mixes = mixed.weights.read(), None, mixed.mixes
         is_own = not (mixed.age or mixed.mixes)  # x is the model itself, rounded to float32
         if self._shares_base:
             self._start = mixed.rule.base
@@ -105,7 +105,7 @@ class WorkingCopy:
 
     def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into x since z was set."""
-        return mixed.x is self._origin and mixed.mixes == self._mixes
+        return mixed.weights.read() is self._origin and mixed.mixes == self._mixes
 
     def hand_over(self, mixed: GossipState, *, is_alone: bool, keeps_own: bool) -> None:
         """Give or lend.
@@ -138,7 +138,7 @@ class WorkingCopy:
     # --- giving a delta ---------------------------------------------------------------------------
 
     def _give(self, mixed: GossipState, *, is_alone: bool, keeps_own: bool) -> None:
-        x, start = mixed.x, self._start.weights
+        x, start = mixed.weights.read(), self._start.weights
         is_current = is_alone and self.is_current(mixed)
         # the node has asked again, so it is done with the previous delta
         delta = self._delta = self._weights.read(self._delta)
@@ -177,7 +177,7 @@ class WorkingCopy:
             self.load(mixed)
             self._send(None)
             return
-        if self._origin is not mixed.x:
+        if self._origin is not mixed.weights.read():
             self.load(mixed)
         movement = Movement(list(weights.flat_views()), self._start.weights, self._release)
         is_current = is_alone and self.is_current(mixed)

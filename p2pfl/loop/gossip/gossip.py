@@ -144,7 +144,7 @@ class GossipLoop(Loop):
             self._model.edits = edits
             self._model.redo_edits()
         if edits:  # as updates, equal edits of all members would be added up
-            learner.weights.read(self._state.x)
+            learner.weights.read(self._state.weights.writable())
 
     def sync(self) -> Any:
         """See `Loop`."""
@@ -236,7 +236,7 @@ class GossipLoop(Loop):
         if kept is not None:
             self._show(kept)
         elif self._state.mixes:
-            self._learner.weights.write(self._state.x)
+            self._learner.weights.write(self._state.weights.read())
 
     def _load_latest(self) -> Any:
         """Hand over, exchange, and return the node's own model; edits are set aside."""

@@ -253,7 +253,7 @@ class LockstepLoop(Loop):
         moved = None
         if not self.is_over:  # also without a step, since the program may have edited its weights
             moved = self._weights.read()
-            moved -= self._thread.state.x if self._start is None else self._start
+            moved -= self._thread.state.weights.read() if self._start is None else self._start
         with self._round.writing():
             self._load()
         if moved is not None and moved.any():
@@ -413,7 +413,7 @@ class LockstepLoop(Loop):
             self._load()
 
     def _keep_remainder(self, factor: float) -> None:
-        weights = self._remainder.take(self._thread.state.x, factor)
+        weights = self._remainder.take(self._thread.state.weights.read(), factor)
         goes_on = self.steps_left and not self.is_over
         if weights is not None and goes_on:
             self._weights.write(weights)
@@ -431,11 +431,13 @@ class LockstepLoop(Loop):
     def _load(self) -> None:
         self._start = None
         is_rounded = not self._weights.is_exact
-        self._start = self._model.load_common(self._thread.state.x, read_back=is_rounded)
+        self._start = self._model.load_common(
+            self._thread.state.weights.read(), read_back=is_rounded
+        )
 
     def _holds_common_model(self) -> bool:
         """Whether the loop's trained weights are still those that `_load` has given it."""
-        loaded = self._thread.state.x if self._start is None else self._start
+        loaded = self._thread.state.weights.read() if self._start is None else self._start
         size = self._weights.layout.trained_size
         return np.array_equal(self._weights.read()[:size], loaded[:size])
 
@@ -443,7 +445,7 @@ class LockstepLoop(Loop):
         self._learner.notes = dict(self._learner.describe())
 
     def _encode(self) -> Bytes | None:
-        start = self._thread.state.x if self._start is None else self._start
+        start = self._thread.state.weights.read() if self._start is None else self._start
         edited = self._round.edited()
         shares = self._round.shares(edited | self._remainder.places.keys())
         try:

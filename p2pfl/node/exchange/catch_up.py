@@ -18,10 +18,10 @@ from p2pfl.core.codecs import encode, standalone
 from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.byzantine import distance_and_norm
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE, FIRST_VALUES, Transfer
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Model, Pull
 from p2pfl.node.exchange.uploads import Uploads
 from p2pfl.node.peers.rpc import Rpc
@@ -60,7 +60,7 @@ class Puller:
 
     def __post_init__(self) -> None:
         self._has_resumed = self.state.age > 0
-        self.state.before_replacement.append(self._tell_of_restore)
+        self.state.weights.before_replacement.append(self._tell_of_restore)
         self.rpc.first_weights.may_fetch = self._may_fetch
         self.rpc.first_weights.on_wanted = self._drop_parts
         self.uploads = Uploads(
@@ -120,7 +120,7 @@ class Puller:
             await asyncio.sleep(self.trust.revocation_wait_s)
         if state.catching_up.is_fetching:
             return
-        is_large = state.x.size > FIRST_VALUES and state.filter.trusts_one_peer
+        is_large = state.weights.size > FIRST_VALUES and state.filter.trusts_one_peer
         if not state.should_catch_up(age) or (is_large and age < DOWNLOAD_FROM_AGE):
             state.catching_up.on_current()
             return
@@ -188,12 +188,15 @@ class Puller:
         with state.catching_up.fetching(Transfer.PULL):
             models = await self._pull_some(state.robust.config.bootstrap_models)
             payloads = [model.payload for model in models if model.payload is not None]
-            far = sum(distance_and_norm(state.x, p)[0] > state.distances.reach for p in payloads)
+            far = sum(
+                distance_and_norm(state.weights.read(), p)[0] > state.distances.reach
+                for p in payloads
+            )
             pulled = len(models)
             if pulled < _MIN_MODELS - 1 or 2 * far <= pulled:
                 return
             if pulled < _MIN_MODELS:  # with ours, one attacker does not control the median
-                models.append(Model(state.age, encode("float32", state.x.copy(), self.rng)))
+                models.append(Model(state.age, encode("float32", state.weights.copy(), self.rng)))
             await drive(state.catch_up_with_median(models))
         log.info("far from most members; caught up to the median of %d models", len(models))
         self.recorder.notice("resynced", f"far from most: {len(models)} models")
@@ -237,6 +240,6 @@ class Puller:
             if uploaded is not None or node in cannot_be_called():
                 return uploaded
         config = self.rpc.config
-        timeout_s = 10.0 + 4 * self.state.x.size / config.limits.body_min_bytes_per_s
+        timeout_s = 10.0 + 4 * self.state.weights.size / config.limits.body_min_bytes_per_s
         model, _ = await pull(self.rpc, node, Pull(standalone(config.gossip.codec)), timeout_s)
         return model

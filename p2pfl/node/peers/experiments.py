@@ -26,7 +26,6 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import age_of, generation_of, is_behind, leading_steps, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
@@ -41,6 +40,7 @@ from p2pfl.core.results.experiment import (
     unpack_experiment,
 )
 from p2pfl.core.results.provenance import SETTLING_STEPS
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.capabilities import COMMON_END, Capability
 from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import StateError, WireError
@@ -145,7 +145,7 @@ class Experiments:
         self._began_at, self._name_key = self.clock(), name_key(self.name)
         is_new_loop = self.own.keys and self.own.place and self.learner.is_loop
         self._undecided_at = self.state.own_steps if is_new_loop else None
-        self.state.before_replacement.append(self._before_replacement)
+        self.state.weights.before_replacement.append(self._before_replacement)
 
     def on_run(self, members: int) -> None:
         """Take note of a run by epochs. Members that wait for each other stay in step."""
@@ -367,8 +367,8 @@ class Experiments:
         if (has_few_steps or peer.raises) and peer.raises < _RAISES_MAX:
             peer.raises += 1
             log.info("the loaded weights replace those of %s, which began from new ones", peer.name)
-            state.adopt_age(age_of(generation_of(state.age), leading_steps(peer.age)))
-            state.on_written()
+            state.weights.age = age_of(generation_of(state.age), leading_steps(peer.age))
+            state.weights.on_written()
         elif self.learner.is_loop:
             self.refusal = (
                 f"your model has weights that look trained, but {peer.name} has taken {steps:,} "
@@ -397,7 +397,7 @@ class Experiments:
     def _give_up_model(self, peer: _Peer) -> None:
         log.info("%s has begun another experiment, so this member gives up its model", peer.name)
         self.own = Experiment()
-        self.state.replace_model(np.zeros_like(self.state.x), 0, Cause.RESTORE)
+        self.state.weights.replace(np.zeros_like(self.state.weights.read()), 0, Cause.RESTORE)
 
     # --- who is apart -----------------------------------------------------------------------------
 

@@ -20,12 +20,12 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.generations import generation_of, is_behind, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters.initial import SAME_START, are_unrelated
 from p2pfl.core.results.provenance import SETTLING_STEPS
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.node.peers.experiments import Experiments
 from p2pfl.ports import Clock, Learner
@@ -107,7 +107,7 @@ class FirstWeights:
         self._has_data = learner.has_data
         self._began_at = clock()
         self._peers: dict[str, _Stated] = {}
-        state.before_replacement.append(self._before_replacement)
+        state.weights.before_replacement.append(self._before_replacement)
 
     def end(self) -> None:
         """State nothing from now on, since a run by epochs chooses its first weights itself."""
@@ -208,16 +208,16 @@ class FirstWeights:
         state = self._state
         self._wanted, state.is_giving_way = mark, True
         self._age_less_own_steps = state.age - state.own_steps
-        state.adopt_age(0)
-        state.on_written()
+        state.weights.age = 0
+        state.weights.on_written()
         self.on_wanted()
 
     def _keep_own(self) -> None:
         """Stop waiting. At an age of 0, any newcomer's model would replace the own one."""
         state = self._state
         if self._wanted is not None:
-            state.adopt_age(state.age + self._age_less_own_steps + state.own_steps)
-            state.on_written()
+            state.weights.age = state.age + self._age_less_own_steps + state.own_steps
+            state.weights.on_written()
         self._wanted, state.is_giving_way = None, False
 
     def _before_replacement(self, age: int, cause: Cause) -> None:

@@ -105,7 +105,7 @@ class SharedStatus:
 
     def _has_room(self, to: str, now: float) -> bool:
         """Whether the last states for a peer fit into its part of `_LINE_SHARE` by now."""
-        if self.state.x.nbytes < _MEASURABLE_BYTES:
+        if self.state.weights.nbytes < _MEASURABLE_BYTES:
             return True
         sent_at, sent_bytes = self._sent.get(to, (now, 0))
         rate = self.state.times.rate(to)
@@ -141,7 +141,7 @@ class SharedStatus:
         """
         clock = self.gossip.shared_clock
         seed = sketch_seed(self.config.swarm, self.layout)
-        every_s = max(_SKETCH_EVERY_S, _REST_S_PER_WEIGHT * self.state.x.size)
+        every_s = max(_SKETCH_EVERY_S, _REST_S_PER_WEIGHT * self.state.weights.size)
         while True:
             now_s = clock(self.clock())
             moment = round(now_s / every_s) + 1
@@ -150,7 +150,7 @@ class SharedStatus:
                 continue  # the device is busy, or the shared clock was set forward
             self._distance = consensus_distance(self.gossip.live())
             found = np.zeros(BUCKETS)
-            for _ in add_sketch(self.state.x, seed, found):
+            for _ in add_sketch(self.state.weights.read(), seed, found):
                 await asyncio.sleep(0)
             self._sketch = {"moment": moment, "sketch": found.tolist()}
 

@@ -286,7 +286,7 @@ class Trust:
         if self.state.filter.trusts_one_peer:
             # our model may stem from the revoked node: lower its age so that no peer catches up
             # with it, and if we are still joining, catch up with an older one first
-            self.state.age = min(self.state.age, self.state.own_steps)
+            self.state.weights.age = min(self.state.age, self.state.own_steps)
             if self.revocation_wait_s > 0:
                 self.state.catching_up.fall_behind()
         if self.revocations is not None:

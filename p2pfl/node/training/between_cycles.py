@@ -112,7 +112,7 @@ class BetweenCycles:
         """Score the model that users get, and now and then the node's own."""
         state, keeper, age = self.state, self.keeper, self.state.age
         present = keeper.present() if keeper else state.swarm_model()
-        name = LATEST if present is state.x else MEAN
+        name = LATEST if present is state.weights.read() else MEAN
         weights = await frozen_copy(present, self.scratch)  # it may be kept as the best
         if (found := await self._measure(weights)) is None:
             return
@@ -132,7 +132,7 @@ class BetweenCycles:
             is_due = is_last or self._evaluations % OWN_EVERY == 0
             self._evaluations += 1
             del weights
-            found = await self._measure(await copy_of(state.x)) if is_due else None
+            found = await self._measure(await copy_of(state.weights.read())) if is_due else None
         if found is not None:
             self.progress.record_own(found)
             if keeper is not None:

@@ -99,7 +99,10 @@ class Checkpointer:
         state = self.state
         peers = self.peers()
         # a large model is written as it changes: each of its values is valid by itself
-        x, mean = state.x, state.mean.weights if state.mean.is_current(state.age) else None
+        x, mean = (
+            state.weights.read(),
+            state.mean.weights if state.mean.is_current(state.age) else None,
+        )
         if x.size <= PART_VALUES:
             x, mean = x.copy(), None if mean is None else mean.copy()
         saved = Checkpoint(x, None, None, state.age, state.own_steps, self.cycles(), peers, is_last)

@@ -65,7 +65,11 @@ class Rollback:
         """Whether to renew a large target; it may wear the disk, so at a checkpoint's pace."""
         if self._is_from_before_restore(good) or self.state.age >= 2 * good.age + _LARGE_GOOD_EVERY:
             return True
-        pause_s = DAY_S * self.state.x.nbytes / wear_bytes_per_day(self.config, self.state.x.nbytes)
+        pause_s = (
+            DAY_S
+            * self.state.weights.nbytes
+            / wear_bytes_per_day(self.config, self.state.weights.nbytes)
+        )
         return self.progress.cycles % _LARGE_GOOD_EVERY == 0 and self.clock() > good.taken + pause_s
 
     def _is_from_before_restore(self, good: Snapshot) -> bool:
@@ -75,7 +79,7 @@ class Rollback:
         """Record a failure, roll back if that is due, and back off."""
         self._failures += 1
         detail = f"{error}; the update was dropped"
-        has_overflowed = not is_finite(self.state.x)
+        has_overflowed = not is_finite(self.state.weights.read())
         broken = has_overflowed or self._failures >= _TRIES_BEFORE_ROLL_BACK
         # a failing learner must not bring back, for all members, the model that was given up
         may_return = self._good and (has_overflowed or not self._is_from_before_restore(self._good))

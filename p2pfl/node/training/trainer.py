@@ -215,9 +215,9 @@ class Trainer:
     async def _starting_weights(self) -> tuple[Vector, Snapshot | None]:
         """Return the weights that a cycle starts from, with their snapshot if one was taken."""
         state, learner, cues = self.state, self.learner, self.calls.cues
-        if learner.is_loop and (learner.is_lean or state.x.size > PART_VALUES):
-            return read_only(state.x), None  # a loop takes its weights itself
-        x, snapshot = state.x, None
+        if learner.is_loop and (learner.is_lean or state.weights.size > PART_VALUES):
+            return state.weights.read(), None  # a loop takes its weights itself
+        x, snapshot = state.weights.read(), None
         if learner.is_lean:
             start = state.rule.base
             if not start.keeps_flows or self.clock() > self._base_is_fresh_until:
@@ -261,7 +261,7 @@ class Trainer:
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
         if (watch := self._statistics) is not None:
-            watch.record(state.x[watch.span], delta[watch.span], update.steps)
+            watch.record(state.weights.read()[watch.span], delta[watch.span], update.steps)
         if self.before_update is not None:
             await self.before_update()
         learning_rate = rule.factors.rate * update.learning_rate
@@ -293,7 +293,7 @@ class Trainer:
     def _wait_s(self) -> float:
         if not self.learner.has_data or self.learner.awaits_data or self.learner.awaits_batch:
             self.rest.is_learning = False
-            self.state.distances.record_norm(math.sqrt(squared(self.state.x)))
+            self.state.distances.record_norm(math.sqrt(squared(self.state.weights.read())))
             return math.inf
         if self.is_halted() or not self.steps_allowed():
             return math.inf

@@ -237,7 +237,7 @@ class HostStage(Stage):
         hosts = self._world.hosts
         nodes = [None if h.place in self._byzantine else h.node for h in hosts]
         scores = [scored.get(host.place) for host in hosts]
-        models = [node.state.x for node in self._honest_up().values()]
+        models = [node.state.weights.read() for node in self._honest_up().values()]
         models += [final.weights for final in self._final.values()]
         are_comparable = len(models) > 1 and len({model.size for model in models}) == 1
         pending = (

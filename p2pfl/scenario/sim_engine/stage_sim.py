@@ -279,13 +279,15 @@ class SimulatedStage(HostStage):
             self._chose_by_common_test = True
         results = {at: node.result(sealed=False).weights for at, node in up.items()}
         if self._scenario.measure.model == "own":
-            results = {at: node.state.x for at, node in up.items()}
+            results = {at: node.state.weights.read() for at, node in up.items()}
         results |= {at: final.weights for at, final in self._final.items()}
         handed_out = _stacked(list(results.values()))
         scores = self._learners.evaluate_all(handed_out, list(results))
         off = np.nan
         if self._learners.optimum is not None and up:
-            mean = _stacked([node.state.x for node in up.values()]).mean(axis=0, dtype=np.float64)
+            mean = _stacked([node.state.weights.read() for node in up.values()]).mean(
+                axis=0, dtype=np.float64
+            )
             off = float(np.linalg.norm(mean - self._learners.optimum))
         return replace(
             self._sample(dict(zip(results, scores, strict=False))),
@@ -319,7 +321,9 @@ class SimulatedStage(HostStage):
     def latest_accuracy(self) -> float | None:
         """Mean accuracy of the own models of the honest nodes that are up."""
         up = self._honest_up()
-        found = self._learners.evaluate_all(_stacked([n.state.x for n in up.values()]), list(up))
+        found = self._learners.evaluate_all(
+            _stacked([n.state.weights.read() for n in up.values()]), list(up)
+        )
         return known_mean(np.array([one.accuracy for one in found], np.float64))
 
     def models(self) -> dict[int, Vector]:
@@ -381,7 +385,7 @@ def _stacked(models: Sequence[Vector]) -> Vector:
 def _weights(host: Host, initial: Vector) -> Vector:
     """A host's weights: of its running node, else of its checkpoint, else the initial ones."""
     if host.node is not None:
-        return host.node.state.x
+        return host.node.state.weights.read()
     saved = host.disk.newest or host.disk.previous
     return initial if saved is None else saved.weights
 
@@ -397,7 +401,7 @@ def _flows_in_flight(host: Host, by_id: dict[str, Node]) -> Iterator[Floats]:
             continue
         cached = responder.state.reply_cache.find(host.disk.node, pending.seq)
         if cached is not None and isinstance(cached.reply, Flow):
-            payload, whole = cached.reply.payload, np.zeros_like(node.state.x)
+            payload, whole = cached.reply.payload, np.zeros_like(node.state.weights.read())
             rest = slice(pending.settled, payload.size)
             Part(whole, payload.part)[rest] = payload.values(rest)
             yield whole.astype(np.float64)

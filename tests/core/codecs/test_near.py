@@ -174,7 +174,7 @@ def test_a_model_message_in_a_relative_codec_is_rejected():
 @pytest.mark.parametrize("young", "ij")
 def test_a_part_is_not_mixed_into_a_much_younger_model_which_is_told_to_download(young):
     i, j = gossip_state(normal(512)), gossip_state(normal(512, 1))
-    (i if young == "i" else j).age = 5
+    (i if young == "i" else j).weights.age = 5
     opened, request = initiate(i, "j", 0.0, "float32", b"\x80")
     reply = respond(j, request, peer="i")[0]
     settle(i, opened, reply)

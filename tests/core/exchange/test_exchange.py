@@ -86,8 +86,9 @@ def test_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(codec, pairs)
     for pair in range(pairs // len(CODECS) + 1):
         size, scale = int(rng.integers(1, 40)), 10.0 ** rng.integers(-6, 6)
         i.mean.weights = j.mean.weights = None  # of another size
-        i.x, j.x = (rng.normal(scale=scale, size=size).astype(np.float32) for _ in "ij")
-        i._version += 1
+        for one in i, j:
+            one.weights.move_to(rng.normal(scale=scale, size=size).astype(np.float32))
+        i.weights.on_written()
         i.times.of("j").lag_cycles = float(rng.choice([0, 0.5, 4, 90]))
         j.reply_cache.acknowledged("i", 1, i.open_exchanges.ack_floor("j"))
         before, apart = sum64(i.x, j.x), np.abs(i.x - j.x).max()
@@ -262,7 +263,7 @@ def test_exactly_one_of_two_concurrent_catch_ups_applies():
 
 
 def catch_up(state: GossipState, value: float = 9.0) -> None:
-    state.age = 0
+    state.weights.age = 0
     run_all(state.catch_up(Model(1000, payload(value, state.x.size))))
 
 
@@ -624,7 +625,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
     before = state.snapshot("float32", 0.0)
     run_all(before.work)
     if change == "catch-up":
-        state.age = 0
+        state.weights.age = 0
     work = {
         "reply": lambda: begin_reply(state),
         "settle": lambda: iter(state.settle(exchange, flow)[1] or ()),

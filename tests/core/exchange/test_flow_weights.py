@@ -84,6 +84,6 @@ def test_own_steps_during_a_slow_exchange_are_not_taken_for_the_peers():
     i, j = pair()
     i.times.of("j").lag_cycles = 1.0
     opened, request = initiate(i, "j", 0.0)
-    i.x -= 3 * GAP
+    i.x[:] -= 3 * GAP
     settle(i, opened, respond(j, request)[0])
     assert way(i.swarm_model()) == pytest.approx(0.5, abs=1e-3)

@@ -9,8 +9,8 @@ import pytest
 
 from p2pfl.config import RobustConfig
 from p2pfl.core.codecs import LOW_RANK, LOW_RANK_FLOW, NEAR, Encoded, encode, near
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.parameters import CHUNK
+from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Busy, Cancelled, Flow, QueryOutcome, Reason
 from tests.core.exchange.test_exactly_once import MASSES, assert_exactly_once, disturb, start
 from tests.core.low_rank.layouts import CHUNKED, LAYOUTS, SMALL, divided, layout_of
@@ -192,7 +192,7 @@ def test_no_part_of_a_flow_reaches_a_model_that_has_replaced_its_own(when):
         work = ours.settle(pending, reply)[1]
     if when != "waiting":
         work = run_until_moved(state, work)
-    state.replace_model(np.ones(CHUNKED.size, np.float32), 2000, Cause.CATCH_UP)
+    state.weights.replace(np.ones(CHUNKED.size, np.float32), 2000, Cause.CATCH_UP)
     run_all(work)
     settle(ours, pending, reply)
     assert (state.x == 1).all()
@@ -222,7 +222,7 @@ def test_robust_mode_refuses_a_request_and_rejects_a_flow():
 
 def test_a_newcomer_is_not_averaged_but_told_to_download():
     ours, theirs = pair()
-    ours.age, theirs.age, before = 1, 10**6, theirs.x.copy()
+    ours.weights.age, theirs.weights.age, before = 1, 10**6, theirs.x.copy()
     assert exchanged(ours, theirs).outcome == "cancelled"
     assert ours.catching_up.take_older() == ("bb", 10**6)
     assert np.array_equal(theirs.x, before)

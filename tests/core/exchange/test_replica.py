@@ -22,7 +22,7 @@ def test_a_caller_that_changes_the_weights_itself_sets_the_counts():
     state = gossip_state(ONES)
     for steps in (3, 4):
         state.count_steps(steps, 0.5)
-    state.adopt_age(7)
+    state.weights.age = 7
     assert (state.age, state.own_steps, state.cycle_steps, state.cycle_s) == (7, 7, 4, 0.5)
 
 

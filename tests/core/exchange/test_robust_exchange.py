@@ -65,7 +65,7 @@ def test_a_refused_exchange_never_takes_effect_later():
     state = robust(X)
     request = make_request(-X)
     respond(state, request)
-    state.x = -X
+    state.weights.move_to(-X)
     again, _ = respond(state, request)
     assert type(again).__name__ == "Cancelled"
     assert (state.x == -X).all()

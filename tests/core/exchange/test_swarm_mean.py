@@ -5,11 +5,11 @@ from itertools import cycle, islice
 import numpy as np
 import pytest
 
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.exchange.weighting import Pair
 from p2pfl.core.generations import age_of
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of, values_of
+from p2pfl.core.weights import Cause
 from tests.core.world import gossip_state, initiate, normal, respond, settle
 
 SIZE = 4 * BLOCK
@@ -162,7 +162,7 @@ def test_a_sample_counts_by_its_importance(importance):
 def test_only_a_catch_up_keeps_the_estimate(cause):
     anna = gossip_state(full(0))
     anna.mean = seasoned()
-    anna.replace_model(full(7), 1500, cause)
+    anna.weights.replace(full(7), 1500, cause)
     assert (anna.swarm_model() == (0 if cause is Cause.CATCH_UP else 7)).all()
 
 

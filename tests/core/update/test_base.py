@@ -34,10 +34,10 @@ def test_sixteen_bits_and_a_base_that_follows_the_flows_learn_what_plain_vectors
         delta += np.copysign(0.001, delta)  # so that rounding decides no value to be `UNMOVED`
         early -= delta
         for state in (plain, lean):
-            state.x += early
+            state.x[:] += early
             if state is lean:
                 run_all(state.rule.base.restart(state.x))
-            state.x += late
+            state.x[:] += late
         cycle(plain, delta)
         base = lean.rule.base.weights
         tensors = np.split(base + delta, [1, 1, 500, CHUNK - 1, CHUNK + 9])

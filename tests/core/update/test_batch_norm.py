@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange.replica import Cause
 from p2pfl.core.update.batch_norm import LEAK, PLAIN_CYCLES
 from p2pfl.core.update.norm_control import correction_by
 from p2pfl.core.update.rule import choose_rule
+from p2pfl.core.weights import Cause
 from p2pfl.learning.task import Task, build_learner
 from p2pfl.node.config_checks import unused_by
 from p2pfl.ports import Checkpoint, Teacher
@@ -76,7 +76,7 @@ def test_a_compressed_flow_does_not_count_beside_a_far_larger_one(block, expecte
 @pytest.mark.parametrize("cause", Cause)
 def test_a_replaced_model_is_no_flow_and_only_a_catch_up_keeps_the_offsets(cause):
     _, state = with_offsets()
-    state.replace_model(state.x + 7, 500, cause)
+    state.weights.replace(state.x + 7, 500, cause)
     state.x[-2] += 0.25
     kept = [1, 2] if cause is Cause.CATCH_UP else [0, 0]
     assert offsets(state) == pytest.approx([*kept, 0.25, 0], abs=1e-6)

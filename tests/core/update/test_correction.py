@@ -92,7 +92,7 @@ def test_a_flow_that_lands_between_the_chunks_of_an_update_is_counted_once():
     own = flowed - 1
     state.correction.on_flow(STEPS)
     for _ in state.apply(own, STEPS, ETA, state.lineage):
-        state.x += np.float32(0.01)
+        state.x[:] += np.float32(0.01)
         flowed += np.float32(0.01)
     assert flowed.all()
     state.correction.on_flow(STEPS)
@@ -102,7 +102,7 @@ def test_a_flow_that_lands_between_the_chunks_of_an_update_is_counted_once():
 
 def test_a_jump_makes_it_take_back_the_steps_and_no_more():
     state = correcting()
-    state.x += 1e4 * FLOW
+    state.x[:] += 1e4 * FLOW
     state.correction.on_flow(STEPS)
     train(state, -FLOW)
     np.testing.assert_allclose(ETA * STEPS * state.correction.term, -FLOW, atol=1e-5)
@@ -121,7 +121,7 @@ def under_random_flows(seed, beta, is_halved, trained, nodes=2):
         )
         own = (own * trained(cycle) * rng.choice([1, 1, 1, -1])).astype(np.float32)
         if not cycle or rng.random() < 0.8:
-            state.x += flow * rng.choice([1, 1, 100])
+            state.x[:] += flow * rng.choice([1, 1, 100])
             state.mixes += 1
             state.correction.on_flow(STEPS)
         train(state, own)

@@ -82,7 +82,7 @@ def test_momentum_is_section_3_step_by_step(beta, cycles):
     for steps, mixed in cycles:
         if mixed:
             flow = np.array([0.5, -0.25, 0.125, 1.0], np.float32)
-            state.x += flow
+            state.x[:] += flow
             state.mixes += 1
             reference.x = [a + float(f) for a, f in zip(reference.x, flow, strict=True)]
         delta = local_steps(state.x, steps, state.drift())

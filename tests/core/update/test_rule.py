@@ -25,7 +25,7 @@ def correcting(term):
 @pytest.mark.parametrize("share", [1, 0.25])
 def test_the_correction_is_in_units_of_the_steps_whatever_share_is_applied(share):
     state = correcting(0)
-    state.x -= share  # a flow undoes the update
+    state.x[:] -= share  # a flow undoes the update
     state.rule.on_flow(10.0, 0.5)
     run_all(state.apply(share * ONES, 1, 1.0, state.lineage, share))
     assert state.correction.term == pytest.approx(GAIN * (1 - LEAK))

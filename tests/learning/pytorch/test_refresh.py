@@ -34,7 +34,7 @@ def test_a_peers_update_reaches_the_loop_and_is_not_handed_back(dtype):
     update = learner.step(state.x, 1, None)
     for _ in state.apply(update.delta, update.steps, 1.0, state.lineage):
         pass
-    state.x += 8
+    state.x[:] += 8
     state.mixes += 1
     learner.cues.on_flow(b"")
     learner.cues.plan = LoopPlan(least_s=1000)

@@ -70,7 +70,7 @@ async def test_a_peer_that_cannot_wait_for_a_step_is_answered_at_once(swarm, wai
 @virtual(latency_s=0.001)
 async def test_a_node_that_stops_answers_a_held_exchange_before_its_last_checkpoint(swarm):
     caller, called = await pair(swarm, step_s=1000)
-    caller.state.x += 2
+    caller.state.x[:] += 2
     async with asyncio.TaskGroup() as group:
         exchange = group.create_task(caller.initiator.exchange(called.id))
         await asyncio.sleep(0.1)

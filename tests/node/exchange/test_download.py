@@ -109,7 +109,7 @@ def test_nothing_is_taken_from_a_peer_that_was_blocked_meanwhile():
 @pytest.mark.parametrize("by_own_steps", [True, False])
 def test_only_an_exchange_and_no_own_step_makes_a_download_needless(by_own_steps):
     def gain_age(state):
-        state.age = AGE - 100
+        state.weights.age = AGE - 100
         state.own_steps = state.age if by_own_steps else 0
 
     state, _ = download(AGE, kind=GossipState, meanwhile=gain_age)

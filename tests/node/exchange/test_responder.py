@@ -144,7 +144,7 @@ async def test_a_model_is_as_stale_as_its_sender_is_known_to_have_trained_on(swa
 @virtual
 async def test_a_probe_makes_its_sender_a_member_and_a_pull_does_not(swarm):
     a1, b2 = await quiet_nodes(swarm)
-    a1.state.age = 2000
+    a1.state.weights.age = 2000
     assert answer(a1, b2, Pull(), sender=UNVERIFIED).age == 2000
     assert UNVERIFIED not in a1.members.live()
     assert answer(a1, b2, Probe(), sender=UNVERIFIED) == Ack(2000, 1000)

@@ -40,7 +40,7 @@ async def test_it_lies_nearer_to_the_mean_of_all_than_the_own_model(swarm, gossi
 @virtual
 async def test_it_is_the_own_model_before_any_flow_and_stands_still_after_the_last(swarm):
     state = start_leaning(swarm, targets(2))[0].state
-    assert state.swarm_model() is state.x
+    assert state.swarm_model() is state.weights.read()
     await asyncio.sleep(3)
     await swarm.stop("b2")
     together, own = state.swarm_model().copy(), state.x.copy()
@@ -67,8 +67,8 @@ async def test_a_restart_continues_it_with_its_age_and_horizon(swarm):
     state = swarm.start("a1", Quadratic(x), saved=saved).state
     assert (state.swarm_model() == mean).all()
     assert (state.mean.age, state.mean.models_seen) == (5000, 120)
-    state.age = 20 * 5000 + 1
-    assert state.swarm_model() is state.x
+    state.weights.age = 20 * 5000 + 1
+    assert state.swarm_model() is state.weights.read()
 
 
 @pytest.mark.parametrize("codec", ["near", "int8"])
@@ -77,7 +77,7 @@ async def test_values_that_flows_seldom_cover_do_not_stay_untrained(swarm, codec
     points = np.ones((2, 1 << 15), np.float32)
     state = start_leaning(swarm, points, gossip={"codec": codec, "part": 0.01})[0].state
     await asyncio.sleep(3)
-    assert state.swarm_model() is not state.x
+    assert state.swarm_model() is not state.weights.read()
     assert np.abs(state.swarm_model() - 1).mean() < 0.02
 
 
