@@ -17,6 +17,7 @@ from p2pfl.core.update.rest import Rest
 from p2pfl.node.exchange.calls import Calls
 from p2pfl.node.exchange.catch_up import Puller
 from p2pfl.node.exchange.initiator import Initiator
+from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.members.decisions import Decisions
 from p2pfl.node.members.record import MemberRecord
@@ -70,6 +71,7 @@ class Components(Protocol):
     incompatible: Incompatible
     status: SharedStatus | None
     rpc: Rpc
+    partners: Partners
     initiator: Initiator
     puller: Puller
     responder: Responder

@@ -5,19 +5,19 @@ The node calls these hooks and acts on their answers. A feature assigns to nothi
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.exchange.step_counts import StepCounts
-from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import Provenance
+from p2pfl.node.exchange.ports import Scoring
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import Rider
 from p2pfl.node.result import Result
-from p2pfl.ports import Checkpoint, Evaluation, State
+from p2pfl.ports import Checkpoint
 
 
 class Service(Protocol):
@@ -161,7 +161,7 @@ class Replacing(Protocol):
         """Describe the last one, with the command that brings it back."""
 
 
-class Keeping(Protocol):
+class Keeping(Scoring, Protocol):
     """Keeps models besides the latest, and watches their scores."""
 
     async def write_due(self) -> None:
@@ -182,30 +182,6 @@ class Keeping(Protocol):
 
     def kept_at(self, name: str) -> float | None:
         """Return what changes when this name passes to another model; None if its model trains."""
-
-    def on_new_data(self) -> None:
-        """Note that this node has got training data which earlier models have not seen."""
-
-    def on_new_test_data(self) -> None:
-        """Note that earlier scores were measured on other test data."""
-
-    def present(self) -> Vector:
-        """Return the weights that stand for the swarm now."""
-
-    async def score_best(
-        self, present: Evaluation, evaluate: Callable[[Vector, State], Awaitable[Evaluation | None]]
-    ) -> None:
-        """Score the best model on the rows of an evaluation, before `on_evaluation` takes that."""
-
-    def on_evaluation(
-        self, name: str, found: Evaluation, age: int, weights: Callable[[], Vector] | None = None
-    ) -> None:
-        """Take an evaluation of the mean or the latest model; `weights` returns a copy to keep."""
-
-    async def score_kept(
-        self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
-    ) -> tuple[Evaluation, int, str] | None:
-        """Return the evaluation, age and name of a kept model that users get instead."""
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score that members may read, by kind."""

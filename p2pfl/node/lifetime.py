@@ -240,7 +240,7 @@ class Lifetime:
     def _new_overlay(self) -> Overlay:
         from p2pfl.node.exchange.overlay import Overlay  # only sparse topologies need it
 
-        partners = self.node.initiator.partners
+        partners = self.node.partners
         overlay = Overlay(
             partners=partners,
             rpc=partners.rpc,
@@ -264,7 +264,7 @@ class Lifetime:
             if self.revocations is not None:
                 node.trust.deny(*self.revocations.fresh())
             node.initiator.detach_slow_exchanges()
-            if overlay is not None or not node.initiator.partners.rule.links_all:
+            if overlay is not None or not node.partners.rule.links_all:
                 overlay = overlay or self._new_overlay()
                 overlay.tick()
             for ask in members.tick(now, node.lateness.stalled_s(now)):
@@ -287,7 +287,7 @@ class Lifetime:
                     )
             if state.robust is not None and state.distances.needs_resync():
                 self.tasks.spawn(node.puller.resync(), name="rescue")
-            elif state.distances.may_be_split and node.initiator.partners.are_few():
+            elif state.distances.may_be_split and node.partners.are_few():
                 self.tasks.spawn(node.puller.join_majority(), name="rescue")
             for exchange in state.expire(now):
                 detail = f"exchange {exchange.seq % SEQS_PER_INCARNATION} with {exchange.peer[:8]}"
@@ -327,7 +327,7 @@ class Lifetime:
         await self.tasks.guarded(self.proofs.flush(), name="evidence")
         node.rpc.first_weights.before_last_checkpoint()
         await self.save(is_last=True)
-        peers = node.initiator.partners.sample_neighbours(_GOODBYES)
+        peers = node.partners.sample_neighbours(_GOODBYES)
         node.members.leave()
         async with asyncio.TaskGroup() as group:
             for peer in peers:

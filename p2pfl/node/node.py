@@ -113,6 +113,7 @@ class Node:
         one_way: keeps in touch with members that cannot be called, as behind a NAT.
         documents: spreads small signed values, such as a table's spec, to all members.
         peering: sends the probes that find peers and keep `members` current.
+        partners: are the neighbours by the topology, of which it picks one for each exchange.
         initiator: begins exchanges.
         puller: downloads a peer's model when this node's has fallen far behind.
         responder: answers all requests.
@@ -455,7 +456,7 @@ class Node:
         if (moments := self.state.rule.shared_moments) is not None:
             self.rpc.riders.append(rider := MomentsRider(moments, self.rpc, self._rng))
             self.rpc.announced |= rider.capabilities
-        partners = Partners(
+        self.partners = partners = Partners(
             rule=parse_rule(self.config.topology), masses=self.masses, rpc=self.rpc, rng=self._rng
         )
         self.initiator = Initiator(

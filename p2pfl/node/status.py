@@ -229,7 +229,7 @@ def describe(node: Components) -> dict[str, Any]:
         "privacy": _privacy(node) or None,
         "progress": node.mode.describe(),
         "generation": generation_of(state.age),
-        "topology": node.initiator.partners.topology,
+        "topology": node.partners.topology,
         "codec": node.config.gossip.codec,
         "neighbours": list(node.initiator.neighbours()),
         "members": [

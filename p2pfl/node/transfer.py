@@ -14,8 +14,8 @@ from dataclasses import dataclass
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.replication.blobs import FIRST_PART_BYTES, LEAST_PART_BYTES, next_part_size
-from p2pfl.core.wire.messages import CopyModel, Pull, payload_of
-from p2pfl.node.peers.rpc import Rpc, RpcResult
+from p2pfl.core.wire.messages import CopyModel, Probe, Pull, payload_of
+from p2pfl.node.requests import Requests, RpcResult
 
 _FIRST_VALUES, _LEAST_VALUES = FIRST_PART_BYTES // 4, LEAST_PART_BYTES // 4
 _IDLE_S, _IDLE_MAX_S = 1.0, 16.0
@@ -34,7 +34,7 @@ class Transfer:
         count: the values of the next part.
     """
 
-    rpc: Rpc
+    rpc: Requests
     most_values: int
     extra_s: float = 0.0
     count: int = _FIRST_VALUES
@@ -79,13 +79,13 @@ class Transfer:
     async def call(self, peer: str, request: Pull | CopyModel, nbytes: int) -> RpcResult:
         """Make a request that moves so many bytes of weights, and adapt the pace to how it went."""
         rpc = self.rpc
-        usual_s = rpc.state.link_policy.timeout_s(peer, 0) + rpc.throttle.transfer_s(nbytes)
+        usual_s = rpc.timeout_s(peer, Probe()) + rpc.throttle.transfer_s(nbytes)
         result = await rpc.call(peer, request, self._idle_s + self.extra_s + usual_s)
         self._is_slow = False
         if result.failure is not None:
             self._on_failure(has_stalled=result.failure is Outcome.TIMEOUT)
         elif payload_of(request) is not None or payload_of(result.body) is not None:
-            self._on_part(result.seconds - rpc.state.times.of(peer).latency_s)
+            self._on_part(result.seconds - rpc.latency_s(peer))
         elif nbytes:  # one without bytes only asks how far the peer is
             self.on_refusal()
         return result

@@ -67,7 +67,7 @@ class SealedRun:
             learner=node.learner,
             peers=node.peers,
             masses=node.masses,
-            is_sparse=lambda: not node.initiator.partners.rule.links_all,
+            is_sparse=lambda: not node.partners.rule.links_all,
             documents=node.documents.store,
             copies=copies,
             results=keeper.results,

@@ -14,7 +14,7 @@ import numpy as np
 from p2pfl.core.parameters import Vector, read_only
 from p2pfl.errors import LearnerError
 from p2pfl.node.components import Components
-from p2pfl.node.training.trainer import Trainer
+from p2pfl.node.training.trainer import TakenSteps, Trainer
 from p2pfl.ports import Update
 from p2pfl.updates.replication.links import RETRY_S
 from p2pfl.updates.rules.local.pieces import Pieces
@@ -53,8 +53,8 @@ class TaskTrainer(Trainer):
         """Take part in the run until it has ended."""
         await self._run.run(self._send_last_updates)
 
-    async def _train(self, steps: int) -> None:
-        """Add what has arrived, take up to so many steps, and share them."""
+    async def _take_steps(self, count: int) -> TakenSteps:
+        """Add what has arrived, and take up to so many steps."""
         run = self._run
         if self._sharing.is_outdated or not run.handoff.inbox.is_empty:
             self._sharing.receive()
@@ -64,13 +64,15 @@ class TaskTrainer(Trainer):
         weights = read_only(self._local.z)
         if self.learner.cues is not None:
             self.learner.cues.follow = lambda at: np.zeros_like(weights[at])
-        steps = min(steps, 1 if run.quota else run.progress.batches_left)
-        update, seconds, idle_s = await self._timed_steps(weights, steps, None)
-        now = self.clock()
+        count = min(count, 1 if run.quota else run.progress.batches_left)
+        update, seconds, idle_s = await self._timed_steps(weights, count, None)
+        return TakenSteps(update, seconds, idle_s, self.clock(), self.state.lineage)
+
+    async def _add_steps(self, steps: TakenSteps) -> None:
+        """Share them with the run."""
         with self.pace.work:
-            self._share(update)
-        self.pace.end_cycle(update.steps, seconds, idle_s)
-        self._record(update, seconds, now)
+            self._share(steps.update)
+        self.pace.end_cycle(steps.update.steps, steps.seconds, steps.idle_s)
 
     def _share(self, update: Update) -> None:
         run = self._run

@@ -297,7 +297,7 @@ def test_failing_steps_do_not_roll_back_to_the_model_that_a_restore_has_replaced
 
     async def story(world, a, b, c, d):
         await run(world, a, seconds=3)
-        a.node.trainer._train = fail
+        a.node.trainer._take_steps = fail
         await asyncio.sleep(0.6)
         await restore_at(a, "initial")
         await asyncio.sleep(5)

@@ -7,7 +7,8 @@ import pytest
 
 from p2pfl.core.events import Outcome
 from p2pfl.core.wire.messages import ShareUpdates
-from p2pfl.node.peers.rpc import Rpc, RpcResult
+from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.requests import RpcResult
 from p2pfl.updates.rules.local import deferral
 from p2pfl.updates.rules.model.common import Move
 from p2pfl.updates.rules.network.window import Window

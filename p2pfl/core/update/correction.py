@@ -38,13 +38,12 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.halves import Estimate, zeros
 from p2pfl.core.parameters.parts import BLOCK
-from p2pfl.core.update.stage import Factors, Stage, SwarmView
+from p2pfl.core.update.stage import PACE_MIN, Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
 
 GAIN = 0.15
 FULL_RATE_NODES = 3
 LEAK = 0.015
-PACE_MIN = 0.1
 
 _LEAST_RATE_NODES = 10
 """From so many on, beta stays as it is."""

@@ -21,8 +21,7 @@ import math
 import struct
 
 from p2pfl.core.limits import put_bounded
-from p2pfl.core.update.correction import PACE_MIN
-from p2pfl.core.update.stage import Factors, Stage, SwarmView
+from p2pfl.core.update.stage import PACE_MIN, Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet
 
 LEVEL_MIN = PACE_MIN

@@ -10,6 +10,8 @@ from p2pfl.core.membership.vouching import Claim
 from p2pfl.core.parameters.halves import Estimate
 from p2pfl.core.wire.messages import Body, Packet
 
+PACE_MIN = 0.1
+
 
 class SwarmView(NamedTuple):
     """The swarm as one node knows it when an update is ready.

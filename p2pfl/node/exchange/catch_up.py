@@ -23,9 +23,8 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Model, Pull
+from p2pfl.node.exchange.ports import Admission, Peers
 from p2pfl.node.exchange.uploads import Uploads
-from p2pfl.node.peers.rpc import Rpc
-from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
 from p2pfl.node.work import Spawn, drive
 
@@ -47,9 +46,9 @@ class Puller:
 
     state: GossipState
     members: Membership
-    trust: Trust
+    trust: Admission
     peers: PeerTable
-    rpc: Rpc
+    rpc: Peers
     recorder: Recorder
     rng: np.random.Generator
     spawn: Spawn

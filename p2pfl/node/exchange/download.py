@@ -23,7 +23,8 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.parts import PART_VALUES, span, unit_of
 from p2pfl.core.wire.messages import Model, Pull
-from p2pfl.node.peers.rpc import Rpc, RpcResult
+from p2pfl.node.exchange.ports import Peers
+from p2pfl.node.requests import RpcResult
 from p2pfl.node.transfer import Transfer
 
 log = logging.getLogger(__name__)
@@ -36,7 +37,7 @@ _SMALL_TRIES = 2
 
 
 async def pull(
-    rpc: Rpc,
+    rpc: Peers,
     peer: str,
     request: Pull,
     timeout_s: float,
@@ -50,7 +51,7 @@ async def pull(
     return _model_in(result, rpc, peer), result.seconds
 
 
-def _model_in(result: RpcResult, rpc: Rpc, peer: str) -> Model | None:
+def _model_in(result: RpcResult, rpc: Peers, peer: str) -> Model | None:
     model = result.body
     if result.failure is not None or not isinstance(model, Model) or model.payload is None:
         return None
@@ -66,7 +67,7 @@ class Download:
     """
 
     def __init__(
-        self, state: GossipState, peers: PeerTable, rpc: Rpc, sources: Callable[[], Sequence[str]]
+        self, state: GossipState, peers: PeerTable, rpc: Peers, sources: Callable[[], Sequence[str]]
     ) -> None:
         self._state, self._rpc, self._sources = state, rpc, sources
         self._peers = peers
@@ -77,7 +78,7 @@ class Download:
     @property
     def share(self) -> float | None:
         """How much has arrived; None if nothing is being downloaded."""
-        size = self._state.x.size
+        size = self._state.weights.size
         has_begun = self._next or self._state.is_downloading
         return self._next * unit_of(size) / size if has_begun else None
 
@@ -87,8 +88,14 @@ class Download:
 
     async def run(self, peer: str, age: int) -> None:
         """Go on with a model of about this age, until it is whole or nobody answers."""
-        state, configured, size = self._state, self._rpc.config.gossip.codec, self._state.x.size
-        weights = self._weights = np.empty_like(state.x) if self._weights is None else self._weights
+        state, configured, size = (
+            self._state,
+            self._rpc.config.gossip.codec,
+            self._state.weights.size,
+        )
+        weights = self._weights = (
+            np.empty_like(state.weights.read()) if self._weights is None else self._weights
+        )
         transfer, self._steps_before = Transfer(self._rpc, PART_VALUES, _EXTRA_S), state.own_steps
         is_fast = not state.times.is_slow and state.times.of(peer).claimed_bandwidth == math.inf
         is_over, least_age = False, max(age - (steps_of(age) + 1) // 2, state.age)
@@ -117,7 +124,7 @@ class Download:
                 return True
             self._generation = generation_of(model.age)
             start, kept = self._next * unit_of(size), state.kept_share(model.age)
-            rest, own = weights[start:], state.x[start:]
+            rest, own = weights[start:], state.weights.read()[start:]
             for at in chunks(model.payload.size):
                 rest[at] = caught_up(own[at], model.payload.values(at), kept)
                 await asyncio.sleep(0)

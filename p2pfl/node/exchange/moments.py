@@ -24,7 +24,7 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.errors import WireError
-from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.exchange.ports import Peers
 
 MOMENTS_EXTENSION = "moments"
 _CARRIERS = Exchange, Flow, RoundSync, RoundSynced
@@ -37,7 +37,7 @@ class MomentsRider:
         capabilities: what such a node announces.
     """
 
-    def __init__(self, moments: SharedMoments, rpc: Rpc, rng: np.random.Generator) -> None:
+    def __init__(self, moments: SharedMoments, rpc: Peers, rng: np.random.Generator) -> None:
         self._moments, self._rpc, self._rng = moments, rpc, rng
         self.capabilities = Capability.MOMENT_MEANS.value
         if rpc.config.limits.header_bytes < LimitsConfig().header_bytes:

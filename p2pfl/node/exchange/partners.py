@@ -13,15 +13,13 @@ import numpy as np
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.topology import Rule
 from p2pfl.errors import RuleError
+from p2pfl.node.exchange.ports import SLOW
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.support.registry import Registry, ResultError, guarded
 
 log = logging.getLogger(__name__)
 
-SLOW, _PICKS = 4.0, 8
-"""A peer more than `SLOW` times slower than the median is picked proportionally less often, and
-its exchanges release their slot and weight. Otherwise a few deliberately slow peers could hold all
-slots, as they try in the scenario `adversary-slow-drip`."""
+_PICKS = 8
 
 
 @dataclass(slots=True)

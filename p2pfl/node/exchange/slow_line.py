@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.core.wire.messages import Ack, Probe, Refused
-from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.exchange.ports import Peers
 
 _PROBES = 2
 
@@ -28,7 +28,7 @@ class SlowLine:
         probed: the peers whose answer is awaited.
     """
 
-    def __init__(self, rpc: Rpc, on_refused: Callable[[str, Refused], None]) -> None:
+    def __init__(self, rpc: Peers, on_refused: Callable[[str, Refused], None]) -> None:
         self.probed: set[str] = set()
         self._on_refused = on_refused
         self._rpc = rpc

@@ -18,13 +18,11 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Refused, Status
 from p2pfl.node.peers.rpc import Rpc
+from p2pfl.node.requests import METERED_SILENCE_S
 from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock
 
 log = logging.getLogger(__name__)
-
-METERED_SILENCE_S = 1800.0
-"""How long a member counts as alive without a message, if either end has a data plan."""
 
 _DIAL_S = 8.0
 """Longer than any transport tries to connect, so that its verdict arrives."""

@@ -74,6 +74,7 @@ from p2pfl.node.peers.peer_settings import PeerSettings
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.recorder import Recorder
+from p2pfl.node.requests import RpcResult
 from p2pfl.node.throttle import Throttle
 from p2pfl.node.work import MOST_ADDED_S, RunningTimeout, inactivity_timeout
 from p2pfl.ports import Clock, Learner, Transport
@@ -116,35 +117,6 @@ class Rider(Protocol):
     def on_packet(self, packet: Packet) -> None:
         """Read a member's packet."""
         ...
-
-
-@dataclass(slots=True)
-class RpcResult:
-    """The result of a request.
-
-    Attributes:
-        packet: the reply; None if no valid one arrived.
-        failure: how the request failed; None if it did not.
-        detail: a description of the failure.
-        is_gone: the host refused the connection.
-        reason: why there was no reply.
-        stalled_s: the part of `seconds` in which one of the two ends did not run.
-        is_untried: the backoff kept the request back, and not because connections have failed.
-    """
-
-    packet: Packet | None
-    failure: Outcome | None
-    seconds: float
-    detail: str = ""
-    is_gone: bool = False
-    reason: Reason = Reason.UNREACHABLE
-    stalled_s: float = 0.0
-    is_untried: bool = False
-
-    @property
-    def body(self) -> Body | None:
-        """The reply's body, if any."""
-        return self.packet.body if self.packet is not None else None
 
 
 @dataclass(kw_only=True)
@@ -625,3 +597,7 @@ class Rpc:
         payload = payload_of(body)
         nbytes = payload.data.nbytes if payload is not None else reply_bytes
         return self.state.link_policy.timeout_s(peer, nbytes)
+
+    def latency_s(self, peer: str) -> float:
+        """Return the shortest recent round trip to a peer; 0 before the first."""
+        return self.state.times.of(peer).latency_s

@@ -27,7 +27,7 @@ from p2pfl.ports import Clock, Evaluation, Executor, Learner, Scratch, State
 from p2pfl.support.pages import page_out
 
 if TYPE_CHECKING:
-    from p2pfl.node.hooks import Keeping
+    from p2pfl.node.exchange.ports import Scoring
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +67,7 @@ class BetweenCycles:
     state: GossipState
     progress: Progress
     rest: Rest
-    keeper: Keeping | None
+    keeper: Scoring | None
     executor: Executor
     recorder: Recorder
     clock: Clock

@@ -20,7 +20,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 import numpy as np
 
@@ -49,13 +49,28 @@ from p2pfl.ports import Clock, Executor, Learner, Scratch, Update, in_memory
 
 if TYPE_CHECKING:
     from p2pfl.core.parameters.running_statistics import StatisticsWatch
-    from p2pfl.node.hooks import Keeping
+    from p2pfl.node.exchange.ports import Scoring
     from p2pfl.node.training.aggregator import Aggregator
     from p2pfl.node.training.privacy import Spending
 
 _IDLE_MIN_S, _IDLE_MAX_S = 0.05, 5.0
 _WAKE_S = 0.25
 _CHUNKS_PER_TURN = 8
+
+
+class TakenSteps(NamedTuple):
+    """The steps of one cycle.
+
+    Attributes:
+        idle_s: the part of their `seconds` in which the node did not run.
+        lineage: of the weights that they began from.
+    """
+
+    update: Update
+    seconds: float
+    idle_s: float
+    ended_at: float
+    lineage: int
 
 
 @dataclass(kw_only=True)
@@ -100,7 +115,7 @@ class Trainer:
     steps_allowed: Callable[[], int] = lambda: sys.maxsize
     before_pause: Callable[[], Awaitable[None]]
     progress: Progress
-    keeper: Keeping | None = None
+    keeper: Scoring | None = None
     spending: Spending | None = None
     scratch: Scratch = in_memory
     _callers: frozenset[str] = frozenset()
@@ -175,35 +190,39 @@ class Trainer:
     # --- a cycle ----------------------------------------------------------------------------------
 
     async def _cycle(self) -> None:
-        """Take a cycle's steps and start its exchanges, unless a step fails."""
-        steps = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
-        steps = max(min(steps, self.steps_allowed()), 1)
-        self.calls.begin_cycle()
+        """Take one cycle of gossip: plan, step, add the update to the weights, and exchange."""
+        count = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
+        count = max(min(count, self.steps_allowed()), 1)
+        self.calls.begin_cycle()  # peers' exchanges now wait for the steps
         try:
-            await self._train(steps)
+            steps = await self._take_steps(count)
+            await self._add_steps(steps)
+            self._record(steps.update, steps.seconds, steps.ended_at)
         except LearnerError as error:
             self._callers = self.calls.end_cycle()
             await self._rollback.recover(error)
             return
-        self._callers = self.calls.end_cycle()
+        self._callers = self.calls.end_cycle()  # those exchanges go on, and carry the update
         if self.pace.take_turn(self.clock(), was_called=bool(self._callers)):
-            self.after_cycle(self._callers)
+            self.after_cycle(self._callers)  # the node begins its own
 
-    async def _train(self, steps: int) -> None:
-        """Take up to so many steps, add their update to the model, and record that."""
-        state, steps = self.state, 1 if self.spending else steps
+    async def _take_steps(self, count: int) -> TakenSteps:
+        """Have the learner take up to so many steps from the node's weights, with the momentum."""
+        state, count = self.state, 1 if self.spending else count
         lineage, push = state.lineage, cast("Vector | None", state.drift())  # in 16 bits if lean
         weights, snapshot = await self._starting_weights()
         with snapshot or nullcontext():
-            update, seconds, idle_s = await self._timed_steps(weights, steps, push)
+            update, seconds, idle_s = await self._timed_steps(weights, count, push)
             await self._rollback.mark_good(weights, snapshot)
-        now = self.clock()
-        await self._add(update, lineage)
-        self._base_is_fresh_until = self.clock() + seconds
-        self.pace.end_cycle(update.steps, seconds, idle_s)
+        return TakenSteps(update, seconds, idle_s, self.clock(), lineage)
+
+    async def _add_steps(self, steps: TakenSteps) -> None:
+        """Add their update to the weights, and in robust mode aggregate the peers' models."""
+        await self._add(steps.update, steps.lineage)
+        self._base_is_fresh_until = self.clock() + steps.seconds
+        self.pace.end_cycle(steps.update.steps, steps.seconds, steps.idle_s)
         if self._aggregator is not None:
             await self._aggregator.aggregate()
-        self._record(update, seconds, now)
 
     def _record(self, update: Update, seconds: float, now: float) -> None:
         self.state.on_cycle(now - self.progress.last_cycle_at, update.learning_rate, now)

@@ -28,5 +28,5 @@ async def follow(network: Path, node: Callable[[], Node]) -> None:
         if file.exists() and (wanted := (node(), file.read_bytes())) != applied:
             applied = wanted
             text, repairs = json.loads(wanted[1])
-            node().initiator.partners.follow(parse_rule(text), repairs=repairs)
+            node().partners.follow(parse_rule(text), repairs=repairs)
         await asyncio.sleep(_POLL_S)

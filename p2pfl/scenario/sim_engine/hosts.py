@@ -154,7 +154,7 @@ class HostStage(Stage):
 
     def rewire(self, rule: Rule, *, repairs: bool) -> None:
         """See `Stage`."""
-        self._rewire = lambda node: node.initiator.partners.follow(rule, repairs=repairs)
+        self._rewire = lambda node: node.partners.follow(rule, repairs=repairs)
         for host in self._world.hosts:
             if host.node is not None:
                 self._rewire(host.node)
