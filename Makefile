@@ -104,7 +104,7 @@ PARTS := quick products loop epochs node sim commands integration rest
 # A slow test belongs to the part with the nearest path, so `rest` has those of a new folder.
 PATHS_products := tests/products
 PATHS_loop := tests/loop
-PATHS_epochs := tests/updates $(sort $(wildcard tests/loop/test_epoch*.py tests/loop/test_together*.py))
+PATHS_epochs := tests/epochs $(sort $(wildcard tests/loop/test_epoch*.py tests/loop/test_together*.py))
 PATHS_node := tests/build tests/core tests/lan tests/machine tests/storage tests/topology_files tests/node tests/absence tests/models tests/fleet tests/results
 PATHS_sim := tests/fuzz tests/scenario tests/sim
 PATHS_commands := tests/cli tests/docs tests/page

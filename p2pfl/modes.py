@@ -29,11 +29,11 @@ from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
+    from p2pfl.epochs.replication.host import Host
+    from p2pfl.epochs.run import PlannedRun
     from p2pfl.lockstep.relay import Relay
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
-    from p2pfl.updates.replication.host import Host
-    from p2pfl.updates.run import PlannedRun
 
 
 def choose_mode(node: Node, inputs: ModeInputs) -> Mode:
@@ -94,7 +94,7 @@ def _relay(node: Node, spawn: Spawn) -> Relay:
 
 
 def _host(node: Node, spawn: Spawn) -> Host:
-    from p2pfl.updates.replication.host import Host
+    from p2pfl.epochs.replication.host import Host
 
     return Host(node, cast("Sealer | None", node.sealer), spawn)
 
@@ -108,8 +108,8 @@ def _lockstep(node: Node, inputs: ModeInputs, keeper: Keeper) -> Mode:
 
 
 def _task_by_epochs(node: Node, inputs: ModeInputs, keeper: Keeper) -> Mode:
-    from p2pfl.updates.mode import EpochsMode
-    from p2pfl.updates.task import TaskTrainer
+    from p2pfl.epochs.mode import EpochsMode
+    from p2pfl.epochs.task import TaskTrainer
 
     node.rpc.riders.append(WeightingRider(node))
     run = _planned_run(node, inputs, keeper, Script(node.config.stop))
@@ -118,7 +118,7 @@ def _task_by_epochs(node: Node, inputs: ModeInputs, keeper: Keeper) -> Mode:
 
 
 def _script_by_epochs(node: Node, inputs: ModeInputs, script: Script) -> Mode:
-    from p2pfl.updates.mode import EpochsMode
+    from p2pfl.epochs.mode import EpochsMode
 
     keeper = cast(Keeper, node.keeper)
     cast(Restoring, node.restoring).end()
@@ -126,7 +126,7 @@ def _script_by_epochs(node: Node, inputs: ModeInputs, script: Script) -> Mode:
 
 
 def _planned_run(node: Node, inputs: ModeInputs, keeper: Keeper, script: Script) -> PlannedRun:
-    from p2pfl.updates.run import PlannedRun
+    from p2pfl.epochs.run import PlannedRun
 
     assert node.learner.plan is not None
     run = PlannedRun(

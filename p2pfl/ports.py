@@ -768,7 +768,7 @@ class Store(Protocol):
 
 @runtime_checkable
 class QuotaStore(Protocol):
-    """A `Store` that keeps the count of `updates/members/quota.py`; both may raise `OSError`."""
+    """A `Store` that keeps the count of `epochs/members/quota.py`; both may raise `OSError`."""
 
     def save_quota(self, data: bytes) -> None:
         """Replace it atomically and durably."""

@@ -63,7 +63,7 @@ RULES = {
     "masses": _train("weighting=equal"),
     "common-steps": _train("common_steps=false"),
     "corrected-batchnorm": _train("freeze_batchnorm=false"),
-    "gain-cap": Switch(names={"p2pfl.updates.rules.local.gain._CAP_OF_FEW": math.inf}),
+    "gain-cap": Switch(names={"p2pfl.epochs.rules.local.gain._CAP_OF_FEW": math.inf}),
     "beta-by-size": _train("momentum=0.9"),
     "clip": _core("update.momentum.JUMP", math.inf),
     "trust": _core("update.trust.TRUST_RATIO", math.inf),

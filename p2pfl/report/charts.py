@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
+from p2pfl.epochs.reporting import score_history
 from p2pfl.report.markup import tag
 from p2pfl.report.pooling import Point
-from p2pfl.updates.reporting import score_history
 
 _LEFT = 80
 _TOP = 10

@@ -11,6 +11,7 @@ from p2pfl import __version__, product_loader
 from p2pfl.core.parameters.parameters import OPAQUE, Layout, names_in
 from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import SIGNED_AT, STEPS, Seal
+from p2pfl.epochs.reporting.score_history import Curves, curves_of
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.report.descent import Descent, descent_of
 from p2pfl.report.pooling import Overall, pool_scores
@@ -22,7 +23,6 @@ from p2pfl.storage.model_file import LOOP_STARTS, SavedModel
 from p2pfl.storage.provenance_text import SEAL, time_text
 from p2pfl.support.records import Record
 from p2pfl.support.wall_clock import likeliest
-from p2pfl.updates.reporting.score_history import Curves, curves_of
 
 FORMAT = "p2pfl-report-1"
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 
+from p2pfl.epochs.reporting.score_history import Point
 from p2pfl.report.charts import run_chart
 from p2pfl.report.content import Report
 from p2pfl.report.markup import note, paragraph, section, tag
 from p2pfl.support.units import list_text
-from p2pfl.updates.reporting.score_history import Point
 
 
 def score_history(report: Report) -> Element | None:

@@ -5,16 +5,16 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl.epochs.rules.local.author import Author
+from p2pfl.epochs.rules.local.pieces import Pieces
+from p2pfl.epochs.rules.model.common import CommonModel
+from p2pfl.epochs.rules.model.products import Matrix
 from p2pfl.learning.pytorch import mirror
 from p2pfl.learning.pytorch.bus import free_bytes
-from p2pfl.updates.rules.local.author import Author
-from p2pfl.updates.rules.local.pieces import Pieces
-from p2pfl.updates.rules.model.common import CommonModel
-from p2pfl.updates.rules.model.products import Matrix
 from tests.accelerator.gpu import IS_REAL, NAME
+from tests.epochs.slopes import check_common_steps
+from tests.epochs.test_correction import check_correction
 from tests.loop.programs import Loops, join
-from tests.updates.slopes import check_common_steps
-from tests.updates.test_correction import check_correction
 
 
 def values(tensors):

@@ -16,12 +16,12 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.epochs.members.quota import Charged
+from p2pfl.epochs.rules.plan.remedies import Remedies
+from p2pfl.epochs.rules.plan.saved import from_text
 from p2pfl.errors import ProtectionError
 from p2pfl.node.peers.peering import Peering
 from p2pfl.storage.checkpoint_file import newest, read_about
-from p2pfl.updates.members.quota import Charged
-from p2pfl.updates.rules.plan.remedies import Remedies
-from p2pfl.updates.rules.plan.saved import from_text
 from tests.cli.commands import output
 from tests.compat.test_epochs_of_0_9 import assert_both_have_sealed_the_first_run, members
 from tests.compat.test_results import assert_kept

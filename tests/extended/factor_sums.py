@@ -7,11 +7,11 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfl.updates.rules.local.author import Author
-from p2pfl.updates.rules.local.pieces import Pieces
-from p2pfl.updates.rules.model.coding import unpack_products
-from p2pfl.updates.rules.model.common import NO_MOVE, CommonModel
-from p2pfl.updates.rules.model.products import Matrix
+from p2pfl.epochs.rules.local.author import Author
+from p2pfl.epochs.rules.local.pieces import Pieces
+from p2pfl.epochs.rules.model.coding import unpack_products
+from p2pfl.epochs.rules.model.common import NO_MOVE, CommonModel
+from p2pfl.epochs.rules.model.products import Matrix
 
 MATRIX, SIZE = Matrix(0, 300, 256), 300 * 256
 

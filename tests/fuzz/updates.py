@@ -6,14 +6,14 @@ from pathlib import Path
 
 import numpy as np
 
+from p2pfl.epochs.rules.local.author import Author
+from p2pfl.epochs.rules.local.pieces import Pieces
+from p2pfl.epochs.rules.model.coding import pack_moments
+from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.replica import Replica
+from p2pfl.epochs.rules.model.snapshot import History
+from p2pfl.epochs.rules.model.update import Entry, pack_update
 from p2pfl.errors import WireError
-from p2pfl.updates.rules.local.author import Author
-from p2pfl.updates.rules.local.pieces import Pieces
-from p2pfl.updates.rules.model.coding import pack_moments
-from p2pfl.updates.rules.model.products import Matrix
-from p2pfl.updates.rules.model.replica import Replica
-from p2pfl.updates.rules.model.snapshot import History
-from p2pfl.updates.rules.model.update import Entry, pack_update
 from tests.fuzz.feeding import Target
 
 _SIZE = 3000

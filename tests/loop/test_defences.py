@@ -9,10 +9,10 @@ from p2pfl.core.results.provenance import decode_seal
 from p2pfl.core.results.seal import pack
 from p2pfl.core.wire.messages import Probe, RoundSync
 from p2pfl.lockstep.rules.notes import unpack_note
+from tests.epochs.test_authorship import id_of, revoke
 from tests.loop.epochs import Script
 from tests.loop.lockstep import assert_one_model, loop, until_round
 from tests.loop.programs import Loops
-from tests.updates.test_authorship import id_of, revoke
 
 
 @pytest.fixture

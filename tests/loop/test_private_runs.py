@@ -8,11 +8,11 @@ import numpy as np
 import pytest
 
 from p2pfl.core.wire.wire import encode
+from p2pfl.epochs.training.sharing import Sharing
 from p2pfl.errors import ConfigError, PartialResultError
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.sim.network import Network
-from p2pfl.updates.training.sharing import Sharing
 from tests.loop.programs import Loops, join
 from tests.loop.test_at_most import killed_after, unequal
 

@@ -5,8 +5,8 @@ import asyncio
 import numpy as np
 import pytest
 
+from p2pfl.epochs.reporting.score_history import curves_of
 from p2pfl.errors import ConfigError
-from p2pfl.updates.reporting.score_history import curves_of
 from tests.loop.epochs import play
 from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import join, virtually

@@ -6,8 +6,8 @@ from contextlib import suppress
 import numpy as np
 import pytest
 
+from p2pfl.epochs.members.meetings import Meetings
 from p2pfl.errors import RunError
-from p2pfl.updates.members.meetings import Meetings
 from tests.loop.epochs import play
 from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import Loops

@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.optim import lr_scheduler
 
+from p2pfl.epochs.training.sharing import Sharing
 from p2pfl.errors import PartialResultError
 from p2pfl.sim.threads import sleep
-from p2pfl.updates.training.sharing import Sharing
 from tests.loop.programs import join
 from tests.tiers import slow_cases
 
@@ -121,7 +121,7 @@ def test_a_scheduler_follows_the_swarms_step(loops, caplog):
     ],
 )
 def test_only_rates_that_stay_apart_are_warned_of(loops, caplog, rate, is_told):
-    """`tests/updates/rules/test_comparison.py` has further schedules."""
+    """`tests/epochs/rules/test_comparison.py` has further schedules."""
 
     def program(rank):
         site = Site(rank)

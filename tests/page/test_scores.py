@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from p2pfl.updates.reporting.score_history import CURVES_MAX, ScoreHistory
+from p2pfl.epochs.reporting.score_history import CURVES_MAX, ScoreHistory
 from tests.page.node import EVIL, Node, view
 from tests.page.visit import CONTRASTS, texts, visit, wait
 

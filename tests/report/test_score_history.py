@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import p2pfl
+from p2pfl.epochs.reporting.score_history import Point
 from p2pfl.report.charts import run_chart
-from p2pfl.updates.reporting.score_history import Point
 from tests.cli.commands import json_output, output
 
 

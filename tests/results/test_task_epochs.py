@@ -117,7 +117,7 @@ def test_a_task_drops_wild_steps(caplog):
 @pytest.mark.slow
 def test_a_task_applies_both_remedies_for_different_data(caplog):
     nn = pytest.importorskip("torch.nn", reason="torch is not installed")
-    caplog.set_level("INFO", "p2pfl.updates")
+    caplog.set_level("INFO", "p2pfl.epochs")
     modes = []
 
     class Norm(nn.BatchNorm1d):

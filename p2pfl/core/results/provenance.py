@@ -126,7 +126,7 @@ class Provenance:
         is_of_gossip_loop: a loop that gossips has trained it, so no seal of it will follow.
         progress: in a checkpoint of a run by epochs, its members and updates; see `saved.py`.
         is_former_best: it was the best before its node's program began anew from its own weights.
-        score_history: what a script has pooled in that run; see `updates/reporting`.
+        score_history: what a script has pooled in that run; see `epochs/reporting`.
         new_data_age: the age at which a member last got new training data; 0 if none has.
         origin: in a checkpoint of gossip, its training; p2pfl 0.15 did not store it.
         has_like_data: in a shared model, its contributors had; see `absence/likeness.py`.

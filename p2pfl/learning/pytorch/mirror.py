@@ -1,4 +1,4 @@
-"""The passes of `updates/rules/local/pieces.py` over parameters on an accelerator, or in 16 bits.
+"""The passes of `epochs/rules/local/pieces.py` over parameters on an accelerator, or in 16 bits.
 
 A *mirror* of the common model lies beside them and gets the same updates, so only those cross the
 bus. Nothing relies on its bits, since the exact model stays on the host. What 16 bits round away is
@@ -17,13 +17,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pfl.core.parameters import Vector, chunks
+from p2pfl.epochs.rules.local.factors import Sketch
+from p2pfl.epochs.rules.local.pieces import overlaps
+from p2pfl.epochs.rules.model.common import NO_MOVE, UNIT, Move
+from p2pfl.epochs.rules.model.products import Factor, Matrix, Product
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.pytorch.arrays import overwrite
 from p2pfl.learning.pytorch.bus import download, free_bytes, upload
-from p2pfl.updates.rules.local.factors import Sketch
-from p2pfl.updates.rules.local.pieces import overlaps
-from p2pfl.updates.rules.model.common import NO_MOVE, UNIT, Move
-from p2pfl.updates.rules.model.products import Factor, Matrix, Product
 
 _SEARCHED_AT_ONCE = 1 << 24
 """This bounds the memory, and float32 holds such places exactly."""

@@ -1,1 +1,1 @@
-"""A script's side of a run by epochs or steps; `p2pfl/updates/` is the node's."""
+"""A script's side of a run by epochs or steps; `p2pfl/epochs/` is the node's."""

@@ -12,6 +12,7 @@ import math
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.start import OF_EPOCHS
 from p2pfl.loop.protocol import CloseCause
@@ -19,7 +20,6 @@ from p2pfl.loop.run.planned import Lifecycle
 from p2pfl.loop.run.step_notes import StepNotes
 from p2pfl.loop.schedules.schedules import Schedules
 from p2pfl.ports import pack_json, unpack_json
-from p2pfl.updates.rules.plan.progress import DONE
 
 if TYPE_CHECKING:
     from p2pfl.loop.watching.activity import Activity

@@ -15,12 +15,12 @@ from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, NoReturn
 
+from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.run.counter import Counter
 from p2pfl.loop.run.passes import END, Passes
 from p2pfl.loop.run.pending import Pending
-from p2pfl.updates.rules.plan.progress import DONE
 
 log = logging.getLogger(__name__)
 

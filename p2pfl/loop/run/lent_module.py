@@ -17,6 +17,8 @@ import numpy as np
 import torch
 
 from p2pfl.core.parameters import Vector
+from p2pfl.epochs.rules.local.pieces import Pieces, Trained
+from p2pfl.epochs.rules.model.common import Move
 from p2pfl.learning.pytorch.device_copy import DeviceCopy, correct
 from p2pfl.learning.pytorch.mirror import Mirrored, add_product, can_mirror, lacking_bytes
 from p2pfl.learning.pytorch.optimizer_watch import TorchOptimizerWatch
@@ -27,8 +29,6 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.script_model import Aside
 from p2pfl.support.units import size_text
-from p2pfl.updates.rules.local.pieces import Pieces, Trained
-from p2pfl.updates.rules.model.common import Move
 
 log = logging.getLogger(__name__)
 

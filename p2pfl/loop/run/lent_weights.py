@@ -13,9 +13,9 @@ from contextlib import contextmanager
 import numpy as np
 
 from p2pfl.core.parameters import Vector
+from p2pfl.epochs.rules.local.pieces import Pieces
+from p2pfl.epochs.rules.model.common import Move
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.updates.rules.local.pieces import Pieces
-from p2pfl.updates.rules.model.common import Move
 
 
 class LentWeights:

@@ -6,12 +6,12 @@ from collections.abc import Callable
 from typing import Any
 
 from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
+from p2pfl.epochs.rules.plan.phases import Phase
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.protocol import CloseCause, End
 from p2pfl.loop.run.counter import Counter
-from p2pfl.updates.rules.plan.phases import Phase
 
 
 class EpochsLoop:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from p2pfl.updates.rules.model.snapshot import History, digest_of
+from p2pfl.epochs.rules.model.snapshot import History, digest_of
 
 if TYPE_CHECKING:
     from p2pfl.loop.watching.contract import Contract

@@ -8,14 +8,14 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
+from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.progress import DONE
+from p2pfl.epochs.rules.plan.shortfall import NOTABLE
+from p2pfl.epochs.run import PlannedRun
 from p2pfl.errors import RunError
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
-from p2pfl.updates.rules.plan.phases import Phase
-from p2pfl.updates.rules.plan.progress import DONE
-from p2pfl.updates.rules.plan.shortfall import NOTABLE
-from p2pfl.updates.run import PlannedRun
 
 log = logging.getLogger(__name__)
 

@@ -10,6 +10,11 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.core.results.provenance import LATEST, MEAN, SHARED
+from p2pfl.epochs.replication.handoff import Cycle
+from p2pfl.epochs.rules.model.snapshot import Snapshot
+from p2pfl.epochs.run import PlannedRun
+from p2pfl.epochs.training.guard import CURE, LASTING, WildStepsError
+from p2pfl.epochs.training.sharing import Sharing
 from p2pfl.errors import LearnerError, RunError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
@@ -18,11 +23,6 @@ from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.run.met_models import MetModels
 from p2pfl.loop.script_model import Aside, Holds, ScriptModel
 from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.updates.replication.handoff import Cycle
-from p2pfl.updates.rules.model.snapshot import Snapshot
-from p2pfl.updates.run import PlannedRun
-from p2pfl.updates.training.guard import CURE, LASTING, WildStepsError
-from p2pfl.updates.training.sharing import Sharing
 
 if TYPE_CHECKING:
     from p2pfl.loop.run.lent_module import LentModule

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from p2pfl.epochs.run import PlannedRun
 from p2pfl.loop.run.news import News
 from p2pfl.loop.run.own_steps import OwnSteps
 from p2pfl.ports import Clock
-from p2pfl.updates.run import PlannedRun
 
 
 class Pacing:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pfl.updates.rules.collectives.meetings import NEVER, Board
-from p2pfl.updates.rules.model.notes import Call
+from p2pfl.epochs.rules.collectives.meetings import NEVER, Board
+from p2pfl.epochs.rules.model.notes import Call
 
 
 class Place:

@@ -1,7 +1,7 @@
 """The start and the end of a script's run; `loop.py` has the steps between them.
 
 Such a run is called *planned*, since each member has a plan: the batches that it would take alone.
-The node has the phase (`updates/rules/plan/phases.py`), and the script follows at its next call.
+The node has the phase (`epochs/rules/plan/phases.py`), and the script follows at its next call.
 """
 
 from __future__ import annotations
@@ -13,6 +13,10 @@ from functools import partial
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
+from p2pfl.epochs.rules.collectives.meetings import AFTER_END
+from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.progress import DONE
+from p2pfl.epochs.run import PlannedRun
 from p2pfl.errors import RunError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import SYNC_TIMEOUT_S, NodeThread
@@ -26,10 +30,6 @@ from p2pfl.loop.script_model import ScriptModel
 from p2pfl.ports import Evaluation
 from p2pfl.results.rules import wording
 from p2pfl.support.exit_status import partial_result
-from p2pfl.updates.rules.collectives.meetings import AFTER_END
-from p2pfl.updates.rules.plan.phases import Phase
-from p2pfl.updates.rules.plan.progress import DONE
-from p2pfl.updates.run import PlannedRun
 
 log = logging.getLogger(__name__)
 

@@ -12,12 +12,12 @@ from numbers import Integral, Real
 from typing import Any, cast
 
 from p2pfl.core.plan import BATCHES_MAX, Plan, obstacle
+from p2pfl.epochs.rules.plan.seats import MEMBERS_MAX
+from p2pfl.epochs.run import PlannedRun
 from p2pfl.errors import ConfigError, RunError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.node.peers.peer_settings import unlisted_classes
-from p2pfl.updates.rules.plan.seats import MEMBERS_MAX
-from p2pfl.updates.run import PlannedRun
 
 
 def begin_run(

@@ -1,6 +1,6 @@
 """What a script learns from its pooled scores: whom they lack, and which is the best.
 
-`updates/rules/collectives/best.py` has the policy. This file keeps its record over restarts, and
+`epochs/rules/collectives/best.py` has the policy. This file keeps its record over restarts, and
 warns.
 """
 
@@ -10,14 +10,14 @@ import logging
 import math
 from collections.abc import Sequence
 
+from p2pfl.epochs.rules.collectives.best import BestScores, Verdict
+from p2pfl.epochs.rules.collectives.meetings import mean_of
+from p2pfl.epochs.rules.model.notes import Part, Standing
 from p2pfl.errors import ConfigError
 from p2pfl.loop.run.counter import Counter
 from p2pfl.ports import Clock
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
-from p2pfl.updates.rules.collectives.best import BestScores, Verdict
-from p2pfl.updates.rules.collectives.meetings import mean_of
-from p2pfl.updates.rules.model.notes import Part, Standing
 
 log = logging.getLogger(__name__)
 

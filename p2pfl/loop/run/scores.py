@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from p2pfl.core.wire.fields import REAL_MAX, brief_repr
+from p2pfl.epochs.rules.model.notes import NAME_CHARS_MAX, SCORES_MAX, Part, Score
 from p2pfl.errors import ConfigError
 from p2pfl.support.units import list_text
-from p2pfl.updates.rules.model.notes import NAME_CHARS_MAX, SCORES_MAX, Part, Score
 
 
 def part_of(value: Any, rows: Any) -> Part:

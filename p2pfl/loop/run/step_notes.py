@@ -1,4 +1,4 @@
-"""Describes a script's rates and its first step for `updates/rules/collectives/comparison.py`."""
+"""Describes a script's rates and its first step for `epochs/rules/collectives/comparison.py`."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.wire.fields import REAL_MAX
+from p2pfl.epochs.rules.collectives.comparison import RateRecorder, sketch_of
+from p2pfl.epochs.rules.model.notes import Note
+from p2pfl.epochs.run import PlannedRun
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
-from p2pfl.updates.rules.collectives.comparison import RateRecorder, sketch_of
-from p2pfl.updates.rules.model.notes import Note
-from p2pfl.updates.run import PlannedRun
 
 _SAMPLE = 1024
 """Values of each tensor."""

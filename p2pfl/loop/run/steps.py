@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Generator
 from typing import NamedTuple
 
+from p2pfl.epochs.rules.plan.shortfall import NOTABLE
 from p2pfl.errors import RunError
 from p2pfl.loop.protocol import IDLE_STEPS_MAX
 from p2pfl.loop.run.counter import Counter
-from p2pfl.updates.rules.plan.shortfall import NOTABLE
 
 _ACCUMULATIONS_MAX = 8
 """Fewer may be batches that the script has skipped."""

@@ -5,7 +5,7 @@
     compare  each says which it has added; if they differ, as after a snapshot, all hold again
     mean     each brings its scores, as often as the script asks
 
-Each of these is one call of `updates/rules/collectives/meetings.py`. The hold keeps the bits equal
+Each of these is one call of `epochs/rules/collectives/meetings.py`. The hold keeps the bits equal
 while a member that is not in the meeting trains on. After the last step, all hold the run's result
 anyway.
 """
@@ -17,20 +17,20 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from p2pfl.epochs.members.meetings import holding
+from p2pfl.epochs.rules.collectives.meetings import Gathering, mean_of
+from p2pfl.epochs.rules.model.notes import Part
+from p2pfl.epochs.rules.model.records import pack
+from p2pfl.epochs.rules.model.snapshot import Snapshot
+from p2pfl.epochs.rules.model.update import Stream
+from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.run.counter import Counter
 from p2pfl.loop.run.leaving import MISPLACED_BARRIER
 from p2pfl.loop.run.scoreboard import Scoreboard
 from p2pfl.loop.run.scores import faults_of
-from p2pfl.updates.members.meetings import holding
-from p2pfl.updates.rules.collectives.meetings import Gathering, mean_of
-from p2pfl.updates.rules.model.notes import Part
-from p2pfl.updates.rules.model.records import pack
-from p2pfl.updates.rules.model.snapshot import Snapshot
-from p2pfl.updates.rules.model.update import Stream
-from p2pfl.updates.rules.plan.phases import Phase
-from p2pfl.updates.rules.plan.progress import DONE
 
 _HOLDS = 3
 """In one meeting at most; a member that still has other bits is warned."""

@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from fractions import Fraction
 from typing import NamedTuple
 
-from p2pfl.updates.rules.plan.progress import DONE
-from p2pfl.updates.rules.plan.seats import Seat
+from p2pfl.epochs.rules.plan.progress import DONE
+from p2pfl.epochs.rules.plan.seats import Seat
 
 
 class Timetable(NamedTuple):

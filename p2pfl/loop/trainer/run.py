@@ -19,6 +19,7 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Vector
 from p2pfl.core.plan import obstacle
+from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.errors import ConfigError
 from p2pfl.learning.data.spawning import warn_of_spawned_workers
 from p2pfl.loop.background.start import IF_JOINT_RUN
@@ -29,7 +30,6 @@ from p2pfl.loop.run.private_plans import trainer_plan
 from p2pfl.loop.run.together import Together
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan, largest_timetable
 from p2pfl.loop.trainer.scores import TrainerScores
-from p2pfl.updates.rules.plan.progress import DONE
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights

@@ -6,10 +6,10 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from p2pfl.epochs.rules.collectives.best import Verdict
+from p2pfl.epochs.rules.model.notes import Part
 from p2pfl.loop.run.scores import part_of
 from p2pfl.loop.run.together import Together
-from p2pfl.updates.rules.collectives.best import Verdict
-from p2pfl.updates.rules.model.notes import Part
 
 
 class TrainerScores:

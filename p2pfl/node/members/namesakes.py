@@ -5,7 +5,7 @@ device for the absent one would end the wait for its data, and the keeping of it
 namesake replaces a member only where nothing speaks against it. Otherwise the swarm goes on waiting
 for that member, until an operator retires it.
 
-A run by epochs gives away seats, by the steps in them; see `updates/members/namesakes.py`.
+A run by epochs gives away seats, by the steps in them; see `epochs/members/namesakes.py`.
 """
 
 from __future__ import annotations

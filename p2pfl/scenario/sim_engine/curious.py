@@ -26,15 +26,15 @@ from p2pfl.core.exchange.mixing import Mixing, finish
 from p2pfl.core.parameters import Vector
 from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.core.wire.messages import AGE_MAX, Body, Busy, CatchUp, Exchange, Flow, Packet
+from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.rules.local.pieces import Pieces
+from p2pfl.epochs.rules.model.update import Change
+from p2pfl.epochs.run import PlannedRun
 from p2pfl.errors import PeerUnreachable
 from p2pfl.learning.private.inversion import Reading, Target
 from p2pfl.ports import HandlerResult, Response, Service, Transport
 from p2pfl.sim.host import Host
 from p2pfl.sim.world import World
-from p2pfl.updates.members.member import Member
-from p2pfl.updates.rules.local.pieces import Pieces
-from p2pfl.updates.rules.model.update import Change
-from p2pfl.updates.run import PlannedRun
 
 _OLDER = 11
 """A claimed age of this multiple makes a peer catch up, at the default `catch_up_ratio`."""

@@ -13,8 +13,8 @@ from torch.jit._script import script  # both are public up to torch 2.15
 from torch.jit._trace import trace
 from torch.utils.checkpoint import checkpoint
 
+from p2pfl.epochs.rules.local.norm_correction import NormCorrection
 from p2pfl.learning.pytorch.corrected_norms import CorrectedNorms
-from p2pfl.updates.rules.local.norm_correction import NormCorrection
 
 X = torch.tensor([[1.0, 10], [3, 30]]).repeat(500, 1)
 CORRECTION = np.float32([[1, -1], [0.5, 2], [4, 0.25], [0, 0]])
