@@ -5,7 +5,7 @@
     python benchmarks/board.py --against main
     python benchmarks/board.py --without calls clip calls+clip     each alone, then both
     python benchmarks/board.py churn split --set gossip.mixing_weight=0.3
-    python benchmarks/board.py --replace p2pfl.core.update.momentum.JUMP=3
+    python benchmarks/board.py --replace p2pfl.gossip.rules.update.momentum.JUMP=3
     python benchmarks/board.py crashes --without momentum --rates 1 3 9     each at its best rate
 
 A real model's case is MODEL-LINE-MEMBERS (_real/cases.py). Its *share* is gossip's gain over

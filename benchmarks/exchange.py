@@ -33,8 +33,8 @@ import numpy as np
 from _shared.report import finish, progress, table
 
 from p2pfl.config import LimitsConfig, NodeConfig, TrainConfig
-from p2pfl.core.links.repeats import Repeats
 from p2pfl.core.parameters import Entry, Layout, chunks
+from p2pfl.gossip.rules.links.repeats import Repeats
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey

@@ -18,14 +18,14 @@ from _shared.report import run_parts
 
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import LOW_RANK, NEAR
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import finish
-from p2pfl.core.links.budget import RANK
-from p2pfl.core.low_rank.directions import Directions
-from p2pfl.core.low_rank.shapes import shapes_of
 from p2pfl.core.parameters import Entry, Layout
-from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
-from p2pfl.core.update.rule import UpdateRule
+from p2pfl.gossip.rules.exchange import GossipState
+from p2pfl.gossip.rules.links.budget import RANK
+from p2pfl.gossip.rules.low_rank.directions import Directions
+from p2pfl.gossip.rules.low_rank.shapes import shapes_of
+from p2pfl.gossip.rules.update.momentum import Momentum, QuasiGlobalMomentum
+from p2pfl.gossip.rules.update.rule import UpdateRule
 
 
 def measure(width: int, layers: int, repeats: int) -> dict[str, Any]:

@@ -29,8 +29,8 @@ from _shared.report import finish, progress, table
 from _shared.results import Results, difference, digest, resumable
 
 import p2pfl
-from p2pfl.core.exchange.staleness import Staleness
-from p2pfl.node.exchange.neighbourhood import Neighbourhood
+from p2pfl.gossip.exchange.neighbourhood import Neighbourhood
+from p2pfl.gossip.rules.exchange.staleness import Staleness
 from p2pfl.scenario import Scenario
 from p2pfl.scenario.checks import mean_accuracy
 

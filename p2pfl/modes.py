@@ -25,8 +25,8 @@ from p2pfl.node.mode import Mode, ModeInputs, Script
 from p2pfl.node.mode_parts import trainer_arguments
 from p2pfl.node.node import Node
 from p2pfl.node.weighting import WeightingRider
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
+from p2pfl.runtime.work import Spawn
 
 if TYPE_CHECKING:
     from p2pfl.epochs.replication.host import Host

@@ -270,7 +270,7 @@ class Learner(Protocol):
         is_game: its optimizers have turned out to play against each other, as in a GAN.
         is_plain_sgd: its steps are known to have no momentum of their own.
         headroom: how many times the rate of its latest steps fits under the ceiling of its
-            optimizer (`core/update/ceiling.py`); infinite if that has none.
+            optimizer (`gossip/rules/update/ceiling.py`); infinite if that has none.
         optimizer_name: its class in torch; members compare their rates only if it is the same.
         has_private: the model has values of its own, so equal weights give unequal models.
         cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
@@ -516,7 +516,7 @@ class Traffic:
     Attributes:
         bytes_in, bytes_out: updated during transfers.
         is_paced: large payloads are sent in small pieces, with a call of `pause_s` before each.
-        pause_s: returns the delay before the next piece; set by `node/throttle.py`. A transport
+        pause_s: returns the delay before the next piece; set by `runtime/throttle.py`. A transport
             that delivers whole messages, like the simulator's, may ignore it: the node then delays
             its next exchange.
     """

@@ -10,11 +10,11 @@ test shows the fault that each prevents. Three of them have no switch.
 - `plain-sgd`, which exempts steps without momentum from that span: table sites that run briefly
   each day would find less of a class that one of them has (tests/sim/test_month.py).
 - `momentum.UNMIXED_CYCLES`: a node that is cut off would multiply its learning rate for good
-  (tests/core/update/test_momentum.py).
+  (tests/gossip/rules/update/test_momentum.py).
 - `repeats`: nodes that do not train would send equal models again and again
   (tests/node/test_repeats.py).
 - The reply `Busy` of a node whose CPU budget is spent: many callers would take most of its CPU
-  time (tests/core/cycle/test_pace.py).
+  time (tests/gossip/rules/test_pace.py).
 - `link-load`: busy machines would compress on a fast link, which makes them busier
   (tests/core/links/test_cpu_load.py).
 
@@ -47,8 +47,8 @@ def _train(*keys: str) -> Switch:
     return Switch(tuple(f"train.{key}" for key in keys))
 
 
-def _core(name: str, value: Any) -> Switch:
-    return Switch(names={f"p2pfl.core.{name}": value})
+def _rules(name: str, value: Any) -> Switch:
+    return Switch(names={f"p2pfl.gossip.rules.{name}": value})
 
 
 def _ignore(*_: object) -> None:
@@ -65,19 +65,19 @@ RULES = {
     "corrected-batchnorm": _train("freeze_batchnorm=false"),
     "gain-cap": Switch(names={"p2pfl.epochs.rules.local.gain._CAP_OF_FEW": math.inf}),
     "beta-by-size": _train("momentum=0.9"),
-    "clip": _core("update.momentum.JUMP", math.inf),
-    "trust": _core("update.trust.TRUST_RATIO", math.inf),
-    "guard": _core("update.guard.SPIKE", math.inf),
-    "fresh-models": _core("update.momentum.FRESH_RATE", 0),
-    "stale-models": _core("update.momentum.FRESH_WEIGHT", 1e-9),
+    "clip": _rules("update.momentum.JUMP", math.inf),
+    "trust": _rules("update.trust.TRUST_RATIO", math.inf),
+    "guard": _rules("update.guard.SPIKE", math.inf),
+    "fresh-models": _rules("update.momentum.FRESH_RATE", 0),
+    "stale-models": _rules("update.momentum.FRESH_WEIGHT", 1e-9),
     "plain-sgd": Switch(names={"p2pfl.learning.numpy_learner.NumpyLearner.is_plain_sgd": False}),
-    "peers-steps": _core("update.momentum.Momentum.on_packet", _ignore),
-    "mean-youth": _core("exchange.swarm_mean._YOUTH", 1),
-    "mean-renewal": _core("exchange.swarm_mean.SwarmMean._renew_outdated", _ignore),
-    "slow-start": _core("links.link_policy.LARGE_VALUES", 0),
-    "link-load": _core("links.link_policy._CPU_MARGIN", 0.0),
-    "repeats": _core("links.repeats.LARGE_VALUES", math.inf),
-    "calls": Switch(names={"p2pfl.node.exchange.calls.Calls.hold": _ignore}),
-    "after-call": _core("cycle.pace._AFTER_CALL", 1.0),
+    "peers-steps": _rules("update.momentum.Momentum.on_packet", _ignore),
+    "mean-youth": _rules("exchange.swarm_mean._YOUTH", 1),
+    "mean-renewal": _rules("exchange.swarm_mean.SwarmMean._renew_outdated", _ignore),
+    "slow-start": _rules("links.link_policy.LARGE_VALUES", 0),
+    "link-load": _rules("links.link_policy._CPU_MARGIN", 0.0),
+    "repeats": _rules("links.repeats.LARGE_VALUES", math.inf),
+    "calls": Switch(names={"p2pfl.gossip.exchange.calls.Calls.hold": _ignore}),
+    "after-call": _rules("pace._AFTER_CALL", 1.0),
     "staleness": Switch(("gossip.staleness_exponent=0",)),
 }

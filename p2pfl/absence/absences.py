@@ -30,8 +30,8 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.fields import count_to, many, packed, parsed, real
 from p2pfl.core.wire.messages import Body, Count, NodeId, Packet
 from p2pfl.errors import WireError
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
+from p2pfl.runtime.work import Spawn
 from p2pfl.support.frozen import frozen
 from p2pfl.support.text import one_line
 

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pfl.absence.teachers import Teachers
-from p2pfl.core.exchange.catch_up import FIRST_VALUES, TEACHER_EXTENSION
 from p2pfl.core.parameters import Vector, read_only
 from p2pfl.core.parameters.parts import span, unit_of
 from p2pfl.core.wire.messages import Pull
-from p2pfl.node.exchange.download import pull
+from p2pfl.gossip.exchange.download import pull
+from p2pfl.gossip.rules.exchange.catch_up import FIRST_VALUES, TEACHER_EXTENSION
 from p2pfl.node.mode_parts import TICK_S
 from p2pfl.ports import Checkpoint
 

@@ -34,8 +34,8 @@ from p2pfl.models.keeper import Keeper
 from p2pfl.node.members.roll_call import News
 from p2pfl.node.mode_parts import TICK_S
 from p2pfl.node.result_store import in_scratch
-from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.runtime.work import frozen_copy
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 

@@ -23,13 +23,13 @@ from p2pfl.build.preparation import Prepared
 from p2pfl.build.role import Job, Role
 from p2pfl.build.saving import save_for_export
 from p2pfl.config import DeviceConfig
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import USUAL_BYTES_PER_DAY, wear_bytes_per_day
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.dashboard.server import DashboardServer
 from p2pfl.dashboard.state import DashboardState, DataReport
 from p2pfl.dashboard.view import FIELDS
 from p2pfl.errors import NetworkError
+from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials import revocations
 from p2pfl.lan.credentials.invitation import ADDRESSES_MAX, Invitation, keep_current

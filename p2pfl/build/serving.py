@@ -16,9 +16,9 @@ from p2pfl.core.limits import put_bounded
 from p2pfl.core.parameters.sparse import densified
 from p2pfl.core.results.provenance import LATEST, MEAN
 from p2pfl.errors import ConfigError
+from p2pfl.gossip.training.between_cycles import GUEST_SHARE
 from p2pfl.node import Node
 from p2pfl.node.result import Result
-from p2pfl.node.training.between_cycles import GUEST_SHARE
 from p2pfl.ports import MODEL, TIED, Checkpoint, Predictor, State, unpack_json, with_prefix
 from p2pfl.product_loader import SPEC_FACT
 

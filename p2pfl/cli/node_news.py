@@ -16,7 +16,7 @@ from typing import Any
 from p2pfl.core.events import ACCEPTED
 from p2pfl.dashboard.attendance import Attendance
 from p2pfl.dashboard.wording import result_text, run_text
-from p2pfl.node.throttle import RATE_LIMITED
+from p2pfl.runtime.throttle import RATE_LIMITED
 from p2pfl.support.units import size_text
 
 _PAUSE_MIN_S = 5.0

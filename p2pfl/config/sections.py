@@ -264,7 +264,7 @@ class LimitsConfig(Frozen):
 
 
 CLIP = "clip"
-"""The rule that clips each model within its exchange; see `core/exchange/byzantine.py`."""
+"""The rule that clips each model within its exchange; see `gossip/rules/exchange/byzantine.py`."""
 
 
 class RobustConfig(Frozen):

@@ -16,7 +16,7 @@ from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
     from p2pfl.node.hooks import Absence
-    from p2pfl.node.training.privacy import Spending
+    from p2pfl.runtime.privacy import Spending
 
 
 class EpochsMode:

@@ -58,13 +58,13 @@ from p2pfl.node.components import Components
 from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
 from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.node.mode import Routine
-from p2pfl.node.training.stop import Finished
-from p2pfl.node.work import Lock, Post, Serial, Spawn
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.results.rules import wording
 from p2pfl.results.rules.phases import Phase as SealPhase
 from p2pfl.results.rules.sealing import Planned
 from p2pfl.results.sealed_run import SealedRun
+from p2pfl.runtime.stop import Finished
+from p2pfl.runtime.work import Lock, Post, Serial, Spawn
 
 log = logging.getLogger(__name__)
 

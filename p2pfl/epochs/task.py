@@ -18,8 +18,8 @@ from p2pfl.epochs.rules.model.common import Move
 from p2pfl.epochs.run import PlannedRun
 from p2pfl.epochs.training.sharing import Sharing
 from p2pfl.errors import LearnerError
+from p2pfl.gossip.training.trainer import TakenSteps, Trainer
 from p2pfl.node.components import Components
-from p2pfl.node.training.trainer import TakenSteps, Trainer
 from p2pfl.ports import Update
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.update.schedule import LEVEL_MIN
-from p2pfl.node.training.privacy import is_half_spent
+from p2pfl.runtime.privacy import is_half_spent
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text
 

@@ -17,8 +17,8 @@ from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.fleet.restore_rules import INITIAL, private_choice, restored_age
 from p2pfl.fleet.restoring import Restoring
 from p2pfl.node.members.reach import Reach, reach
-from p2pfl.node.work import frozen_copy
 from p2pfl.ports import MODEL, Checkpoint, State, StoredModel
+from p2pfl.runtime.work import frozen_copy
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components

@@ -11,8 +11,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.absence.shared_model import SharedModel
-from p2pfl.core.exchange.catch_up import DOWNLOAD_FROM_AGE
-from p2pfl.core.exchange.replica import KEPT
 from p2pfl.core.generations import age_of, generation_of, is_behind, steps_of
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.origin import Origin
@@ -27,6 +25,8 @@ from p2pfl.core.results.provenance import (
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.fleet.origins import Origins
+from p2pfl.gossip.rules.exchange.catch_up import DOWNLOAD_FROM_AGE
+from p2pfl.gossip.rules.exchange.replica import KEPT
 from p2pfl.models.keeper import Keeper
 from p2pfl.models.replacements import Replacements
 from p2pfl.ports import Checkpoint

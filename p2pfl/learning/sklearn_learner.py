@@ -19,8 +19,8 @@ from sklearn.base import is_classifier
 from p2pfl.core.cycle.cues import Cues, Follow, cues_for
 from p2pfl.core.parameters import Entry, Layout, Vector, chunks
 from p2pfl.core.parameters.settings import Setting, Settings
-from p2pfl.core.update.ceiling import adam_headroom, sgd_headroom
 from p2pfl.errors import LearnerError, TaskError
+from p2pfl.gossip.rules.update.ceiling import adam_headroom, sgd_headroom
 from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, as_arrays, is_empty
 from p2pfl.learning.loaded_task import LoadedTask

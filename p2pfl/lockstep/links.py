@@ -39,8 +39,8 @@ from p2pfl.core.wire.messages import (
 from p2pfl.errors import WireError
 from p2pfl.lockstep.rules.notes import Board
 from p2pfl.node.peers.rpc import Rpc
-from p2pfl.node.work import Signal, Spawn
 from p2pfl.ports import Clock
+from p2pfl.runtime.work import Signal, Spawn
 
 TICK_S = 0.25
 _IDLE_S = 2.0

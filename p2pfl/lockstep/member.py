@@ -17,7 +17,6 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.shares import Rule
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership.peer_table import PeerTable
@@ -29,6 +28,8 @@ from p2pfl.core.results.seal import TRAINED, Seal
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Reason
 from p2pfl.errors import WireError
+from p2pfl.gossip.rules.exchange import GossipState
+from p2pfl.gossip.training.progress import Progress
 from p2pfl.lockstep import wording
 from p2pfl.lockstep.links import TICK_S, RoundLinks
 from p2pfl.lockstep.rules import coding
@@ -38,14 +39,13 @@ from p2pfl.lockstep.rules.ending import Ending
 from p2pfl.lockstep.rules.notes import SETTINGS_BYTES_MAX, Note, Position, Term, Update
 from p2pfl.lockstep.rules.rounds import Add, Rounds, Take
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.recorder import Recorder
 from p2pfl.node.result_store import ResultStore
-from p2pfl.node.training.progress import Progress
-from p2pfl.node.work import drive
 from p2pfl.ports import Clock, Evaluation, Examination, Learner, State
 from p2pfl.results.answers import Answers
 from p2pfl.results.rules.silence import SILENCE_S
 from p2pfl.results.run_status import describe_result
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.work import drive
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)

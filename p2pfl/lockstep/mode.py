@@ -13,9 +13,9 @@ from p2pfl.models.keeper import Keeper
 from p2pfl.node.components import Components
 from p2pfl.node.mode import Routine
 from p2pfl.node.start import with_members_of
-from p2pfl.node.training.privacy import Spending
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Checkpoint
+from p2pfl.runtime.privacy import Spending
+from p2pfl.runtime.work import Spawn
 
 if TYPE_CHECKING:
     from p2pfl.node.hooks import Absence

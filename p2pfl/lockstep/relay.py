@@ -7,7 +7,7 @@ from p2pfl.core.wire.messages import RoundSync
 from p2pfl.lockstep.links import RoundLinks
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.work import Spawn
+from p2pfl.runtime.work import Spawn
 
 
 class Relay:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from p2pfl.core.events import Outcome
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, CatchUp, Exchange, Flow, Model, ModelReply, Packet
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.models.trainers import (
     TRAINERS_EXTENSION,
     TRAINERS_MAX,

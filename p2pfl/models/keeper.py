@@ -2,7 +2,7 @@
 
 These are all the models that a node holds; only gossip has `shared` and `teacher`:
 
-    latest     its own weights, which train and mix (`core/exchange/replica.py`)
+    latest     its own weights, which train and mix (`gossip/rules/exchange/replica.py`)
     mean       its estimate of the mean of all members' weights (the same file)
     shared     the mean from when all members last trained together (`absence/shared_model.py`)
     teacher    a mean from before a member left, and two copies for the next (`absence/teachers.py`)
@@ -11,7 +11,7 @@ These are all the models that a node holds; only gossip has `shared` and `teache
     best       the best on its test data, on the disk (`best_model.py`)
     history    earlier ones, and the result of each run, on the disk
     replaced   those that a restore or a peer's model has replaced, on the disk (`replacements.py`)
-    good       the last sound weights, in case training diverges (`node/training/rollback.py`)
+    good       the last sound weights, in case training diverges (`gossip/training/rollback.py`)
 
 Cycles, exchanges and the update rule also have working vectors, which `node/memory.py` counts.
 
@@ -59,8 +59,8 @@ from p2pfl.core.results.provenance import (
 from p2pfl.models.best_model import BestModel
 from p2pfl.node.result import Result
 from p2pfl.node.result_store import ModelWriter, ResultStore
-from p2pfl.node.work import frozen_copy
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
+from p2pfl.runtime.work import frozen_copy
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components

@@ -1,13 +1,13 @@
 """The node: a thin asynchronous shell around the pure core.
 
 Transport, discovery, clock, executor and randomness are injected, so the same code runs on a LAN
-and in the simulator.
+and in the simulator. Every node builds the parts of `p2pfl/gossip`, which has the cycle.
 
     node.py          Node: builds and connects the components
     lifetime.py      runs them: tasks, background loops, shutdown
     model_change.py  replaces the node when the swarm agrees on another model
-    training/        the training cycle, checkpoints and kept models
-    exchange/        both ends of an exchange, and fetching a peer's model
+    training/        checkpoints and kept models
+    exchange/        partners by the topology, and the answers to all requests
     peers/           requests, discovery, probes, trust, and what peers publish
     members/         the record of members, and what operators have decided about them
     mode.py          what differs between gossip, a run by epochs and a lockstep;

@@ -6,17 +6,18 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.cycle.pace import Pace
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.lateness import Lateness
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
 from p2pfl.core.update.rest import Rest
-from p2pfl.node.exchange.calls import Calls
-from p2pfl.node.exchange.catch_up import Puller
-from p2pfl.node.exchange.initiator import Initiator
+from p2pfl.gossip.exchange.calls import Calls
+from p2pfl.gossip.exchange.catch_up import Puller
+from p2pfl.gossip.exchange.initiator import Initiator
+from p2pfl.gossip.rules.exchange import GossipState
+from p2pfl.gossip.rules.pace import Pace
+from p2pfl.gossip.training.progress import Progress
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.members.decisions import Decisions
@@ -27,12 +28,11 @@ from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.recorder import Recorder
 from p2pfl.node.result import Result
-from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
-from p2pfl.node.training.progress import Progress
 from p2pfl.ports import Clock, Learner, Scratch, Transport
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.throttle import Throttle
 
 if TYPE_CHECKING:
     from p2pfl.node.hooks import Keeping, Replacing, Run, SpeedWatch

@@ -12,7 +12,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.node.components import Components
-from p2pfl.node.work import Spawn
+from p2pfl.runtime.work import Spawn
 
 
 class GossipBridge:

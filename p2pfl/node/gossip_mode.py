@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.core.mismatch import CORRECTED, FROZEN, PLAIN
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire import Value
+from p2pfl.gossip.training.trainer import Trainer
 from p2pfl.node import mode_parts
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.training.trainer import Trainer
 from p2pfl.node.weighting import WeightingRider
 from p2pfl.ports import Checkpoint
 

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.exchange.step_counts import StepCounts
 from p2pfl.core.results.provenance import Provenance
-from p2pfl.node.exchange.ports import Scoring
+from p2pfl.gossip.ports import Scoring
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import Rider
 from p2pfl.node.result import Result

@@ -18,24 +18,24 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.core import events
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.generations import steps_of
 from p2pfl.core.lateness import TIMER_S
 from p2pfl.core.parameters import LARGE_VALUES
+from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.node.member_status import OVERLOAD_WARNING, tells_of_overload
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.trust import ProofQueue
-from p2pfl.node.recorder import Recorder
-from p2pfl.node.throttle import SAMPLE_EVERY_S
-from p2pfl.node.training.stop import Finished, limit_s, stop_reason
-from p2pfl.node.work import STALLED_S
 from p2pfl.ports import (
     DeviceMonitor,
     Discovery,
     Executor,
     RevocationList,
 )
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.stop import Finished, limit_s, stop_reason
+from p2pfl.runtime.throttle import SAMPLE_EVERY_S
+from p2pfl.runtime.work import STALLED_S
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components

@@ -18,14 +18,14 @@ from p2pfl.config import StopConfig
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire import Value
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.work import Lock, Post, Serial, Spawn
 from p2pfl.ports import Checkpoint, Clock, Executor, ModelStore
+from p2pfl.runtime.work import Lock, Post, Serial, Spawn
 
 if TYPE_CHECKING:
+    from p2pfl.gossip.training.progress import Progress
+    from p2pfl.gossip.training.trainer import Trainer
     from p2pfl.node.hooks import Absence
-    from p2pfl.node.training.privacy import Spending
-    from p2pfl.node.training.progress import Progress
-    from p2pfl.node.training.trainer import Trainer
+    from p2pfl.runtime.privacy import Spending
 
 type Routine = Callable[[], Coroutine[Any, Any, None]]
 

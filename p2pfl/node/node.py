@@ -11,10 +11,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.config import NodeConfig, StopConfig
-from p2pfl.core.cycle.pace import Pace
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
-from p2pfl.core.exchange.swarm_mean import SwarmMean
 from p2pfl.core.lateness import Lateness
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.membership import Membership
@@ -25,15 +22,20 @@ from p2pfl.core.results.provenance import UNKNOWN, Provenance
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.trust import EquivocationProof, Reputation
 from p2pfl.core.update.rest import Rest
-from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import ConfigError
+from p2pfl.gossip.exchange.calls import Calls
+from p2pfl.gossip.exchange.catch_up import Puller
+from p2pfl.gossip.exchange.initiator import Initiator
+from p2pfl.gossip.exchange.moments import MomentsRider
+from p2pfl.gossip.exchange.neighbourhood import Neighbourhood
+from p2pfl.gossip.rules.exchange import GossipState
+from p2pfl.gossip.rules.exchange.swarm_mean import SwarmMean
+from p2pfl.gossip.rules.pace import Pace
+from p2pfl.gossip.rules.update.rule import choose_rule
+from p2pfl.gossip.training.progress import Progress
+from p2pfl.gossip.training.trainer import Trainer
 from p2pfl.node.config_checks import check_config, check_throttle, drop_unusable_plan, with_draws
-from p2pfl.node.exchange.calls import Calls
-from p2pfl.node.exchange.catch_up import Puller
-from p2pfl.node.exchange.initiator import Initiator
-from p2pfl.node.exchange.moments import MomentsRider
-from p2pfl.node.exchange.neighbourhood import Neighbourhood
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.exchange.responder import Responder
 from p2pfl.node.gossip_mode import GossipMode
@@ -50,15 +52,10 @@ from p2pfl.node.peers.peering import Peering
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import ProofQueue, Trust
-from p2pfl.node.recorder import Recorder
 from p2pfl.node.result import Result, without_kept_models
 from p2pfl.node.speeds import Speeds
 from p2pfl.node.status import describe, gossiped_fields
-from p2pfl.node.throttle import Throttle
 from p2pfl.node.training.checkpointer import Checkpointer
-from p2pfl.node.training.progress import Progress
-from p2pfl.node.training.trainer import Trainer
-from p2pfl.node.work import Lock, Post, Serial
 from p2pfl.ports import (
     Checkpoint,
     Clock,
@@ -77,6 +74,9 @@ from p2pfl.ports import (
     in_memory,
     with_defaults,
 )
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.throttle import Throttle
+from p2pfl.runtime.work import Lock, Post, Serial
 
 if TYPE_CHECKING:
     from p2pfl.core.links.data_plan import DataPlan

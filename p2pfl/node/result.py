@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import Listing, Unsealed
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.score import Score
+from p2pfl.gossip.rules.exchange import GossipState
 
 
 @dataclass(frozen=True, slots=True)

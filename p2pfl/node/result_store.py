@@ -16,8 +16,8 @@ from p2pfl.core.results.provenance import HISTORY, SEALED, SHARED, Provenance, S
 from p2pfl.core.results.score import Score
 from p2pfl.core.results.seal import Seal
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.node.work import copying
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, Scratch
+from p2pfl.runtime.work import copying
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components

@@ -1,8 +1,8 @@
 """Unequal speeds in gossip, where a member's data count in proportion to its steps.
 
 A node says how much each member really counts, and waits for those whose data it would outvote
-(`core/exchange/outvoting.py`); with `train.wait_for_slow = true`, for all. No update is ever
-weighted by speed. Unless that key is set, two rules keep the waiting from doing harm:
+(`gossip/rules/exchange/outvoting.py`); with `train.wait_for_slow = true`, for all. No update is
+ever weighted by speed. Unless that key is set, two rules keep the waiting from doing harm:
 
 - A member that is overloaded or throttled, or falls far below its own speed, holds nobody back.
 - A node keeps pace with a fast member that does not wait, such as one of an earlier release. Else
@@ -17,12 +17,12 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from p2pfl.core.exchange.outvoting import SLOWER_MAX, TOO_LITTLE, Outvoting
 from p2pfl.core.exchange.step_counts import BREAK_S, SLOW_SHARE, StepCounts
 from p2pfl.core.results.node_state import KnownMember
 from p2pfl.core.update.rest import QUIET_S
 from p2pfl.core.wire import Value
 from p2pfl.core.wire.capabilities import COMMON_END
+from p2pfl.gossip.rules.exchange.outvoting import SLOWER_MAX, TOO_LITTLE, Outvoting
 from p2pfl.node import weighting
 
 if TYPE_CHECKING:

@@ -20,21 +20,21 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from p2pfl.core.codecs import LOW_RANK, LOW_RANK_FLOW
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.generations import is_behind
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, chunks
 from p2pfl.core.results.provenance import MEAN
 from p2pfl.core.wire.messages import Body, Packet, payload_of
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.models.credit import Credit
 from p2pfl.models.trainers import pack_keys, unpack_keys
 from p2pfl.node.result import Result
-from p2pfl.node.work import drive, frozen_copy
 from p2pfl.results.copies import Copies
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.sealing import Sealing
 from p2pfl.results.rules.statement import Collection, Estimate, Route
+from p2pfl.runtime.work import drive, frozen_copy
 from p2pfl.support.pages import page_out
 
 _LOW_RANK = LOW_RANK, LOW_RANK_FLOW

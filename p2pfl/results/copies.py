@@ -2,7 +2,7 @@
 
 A node fetches what it wants from members that it can call, and offers it to its hosts, which cannot
 call it. A host needs to know nothing of the layout. Parts may come from several members; weights
-are handed out only once their digest is right. `node/transfer.py` sizes the parts.
+are handed out only once their digest is right. `runtime/transfer.py` sizes the parts.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import COPY_VALUES_MAX, Busy, Copied, CopyModel, Reason, Refused
 from p2pfl.errors import WireError
 from p2pfl.node.peers.rpc import Rpc
-from p2pfl.node.throttle import Throttle
-from p2pfl.node.transfer import Transfer
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Scratch, in_memory
+from p2pfl.runtime.throttle import Throttle
+from p2pfl.runtime.transfer import Transfer
+from p2pfl.runtime.work import Spawn
 from p2pfl.support.pages import page_out
 
 _RETRY_S = 0.2

@@ -7,14 +7,14 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Any
 
-from p2pfl.core.cycle.pace import cycle_floor_s
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import name_of_run
 from p2pfl.core.results.seal import SITES_MAX, Receipt, Seal
-from p2pfl.node.training.stop import limit_s
+from p2pfl.gossip.rules.pace import cycle_floor_s
 from p2pfl.results.rules.phases import TRAINS, Phase
 from p2pfl.results.rules.roster import Roster, is_cut_off
 from p2pfl.results.sealer import Sealer
+from p2pfl.runtime.stop import limit_s
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text, size_text
 from p2pfl.support.wall_clock import elapsed_s

@@ -13,11 +13,11 @@ from p2pfl.core.wire.messages import CopyModel
 from p2pfl.models.credit import Credit
 from p2pfl.models.keeper import Keeper
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.work import Serial, Spawn
 from p2pfl.ports import Checkpoint
 from p2pfl.results.copies import Copies
 from p2pfl.results.run_status import describe_run
 from p2pfl.results.sealer import Sealer
+from p2pfl.runtime.work import Serial, Spawn
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig, StopConfig
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.generations import generation_of
 from p2pfl.core.membership.peer_table import PeerTable
@@ -24,13 +23,11 @@ from p2pfl.core.results.provenance import SHARED, decode_seal
 from p2pfl.core.results.seal import RETIRED, SITES_MAX, Candidate, Fact, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.models.credit import Credit
 from p2pfl.node.members.record import MemberRecord
 from p2pfl.node.result import Result
 from p2pfl.node.result_store import ResultStore
-from p2pfl.node.throttle import Throttle
-from p2pfl.node.training.stop import Finished
-from p2pfl.node.work import Serial, frozen_copy
 from p2pfl.ports import Clock, Evaluation, Learner, Signer, Traffic
 from p2pfl.results.answers import Answers
 from p2pfl.results.averaging import Average, Averaging
@@ -42,6 +39,9 @@ from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import Planned, Sealing, Situation, Terms
 from p2pfl.results.rules.statement import STATEMENT, Proposal, Statement, shifted
+from p2pfl.runtime.stop import Finished
+from p2pfl.runtime.throttle import Throttle
+from p2pfl.runtime.work import Serial, frozen_copy
 from p2pfl.support.pages import page_out
 from p2pfl.support.text import printable
 

@@ -1,8 +1,8 @@
 """The CPU time that gossip takes besides the steps, as a simulated node is charged for it.
 
-A node's `Pace` times only some of that work (`core/links/costs.py`), and gets the same part here.
-The learner loses all of it, as on a device with one core: the next steps begin later. Messages are
-not delayed.
+A node's `Pace` times only some of that work (`gossip/rules/links/costs.py`), and gets the same part
+here. The learner loses all of it, as on a device with one core: the next steps begin later.
+Messages are not delayed.
 
 Runs by epochs and lockstep are not charged.
 """
@@ -12,9 +12,9 @@ from __future__ import annotations
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Encoded
 from p2pfl.core.durations import Stopwatch
-from p2pfl.core.links.budget import RANK
-from p2pfl.core.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
-from p2pfl.core.low_rank.shapes import rank_in
+from p2pfl.gossip.rules.links.budget import RANK
+from p2pfl.gossip.rules.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
+from p2pfl.gossip.rules.low_rank.shapes import rank_in
 from p2pfl.node import Node
 from p2pfl.node.gossip_mode import GossipMode
 

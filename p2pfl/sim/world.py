@@ -31,16 +31,16 @@ from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig, PrivacyConfig, StatusConfig
 from p2pfl.core.events import Event, Fault
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.errors import P2pflError
+from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.modes import choose_mode
 from p2pfl.node import Node, check_config
 from p2pfl.node.model_change import convert_checkpoint, run_following
 from p2pfl.node.peers.documents import keep_documents
-from p2pfl.node.recorder import BUG
 from p2pfl.node.start import after_set_aside
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
+from p2pfl.runtime.recorder import BUG
 from p2pfl.sim.disk import Disk, OpenDisk
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner, at_once, without_cues

@@ -41,8 +41,8 @@ def test_a_task_file_is_not_blamed(tmp_path):
 @pytest.mark.parametrize(
     "place",
     [
-        "core.exchange.swarm_mean.SwarmMean.watch",
-        "core.exchange.GossipState.build_request",
+        "gossip.rules.exchange.swarm_mean.SwarmMean.watch",
+        "gossip.rules.exchange.GossipState.build_request",
     ],
 )
 async def test_nodes_save_and_stop_when_they_cannot_mix(tmp_path, monkeypatch, caplog, place):
@@ -137,7 +137,7 @@ async def test_a_worker_starts_no_thread_later(monkeypatch):
 async def test_a_failure_just_before_the_block_ends_is_raised_only_once(tmp_path, monkeypatch):
     async def leave_as_it_fails():
         async with start(tmp_path) as node:
-            monkeypatch.setattr("p2pfl.core.exchange.GossipState.apply", exhaust)
+            monkeypatch.setattr("p2pfl.gossip.rules.exchange.GossipState.apply", exhaust)
             while not node._task.done():  # noqa: ASYNC110 (it must be ahead of the callbacks)
                 await asyncio.sleep(0)
 

@@ -32,7 +32,7 @@ def test_the_list_has_what_packages_export_and_what_classes_inherit(tmp_path):
     names = {line.split()[1].partition("(")[0] for line in python_lines(tmp_path)}
     assert {
         "p2pfl.core.codecs.Snapshots",
-        "p2pfl.core.exchange.GossipState.roll_back",
+        "p2pfl.gossip.rules.exchange.GossipState.roll_back",
         "p2pfl.core.membership.Membership",
         "p2pfl.core.parameters.chunks",
         "p2pfl.core.wire.decode_header",

@@ -6,7 +6,7 @@ from p2pfl.config import NodeConfig, TrainConfig
 from p2pfl.core.durations import CostPause, StallFilter
 from p2pfl.core.limits import CheckpointPace, StepController, smoothed
 from p2pfl.core.links.links import PeerTimes
-from p2pfl.node.training.between_cycles import Periodic
+from p2pfl.gossip.training.between_cycles import Periodic
 from p2pfl.results.rules.pace import SETTLING_STEPS, SealPace
 
 NIGHT_S = 30_000.0

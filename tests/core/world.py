@@ -17,15 +17,15 @@ import numpy as np
 from p2pfl.config import GossipConfig, LimitsConfig, RobustConfig
 from p2pfl.core.codecs import LOW_RANK, encode
 from p2pfl.core.codecs.near import Ranges
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.mixing import MixResult
-from p2pfl.core.exchange.reply_cache import OpenExchange
-from p2pfl.core.low_rank.directions import Directions
-from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import Vector
-from p2pfl.core.update.momentum import Momentum, QuasiGlobalMomentum
-from p2pfl.core.update.rule import UpdateRule
 from p2pfl.core.wire.messages import Busy, Exchange, QueryOutcome, Reply, payload_of
+from p2pfl.gossip.rules.exchange import GossipState
+from p2pfl.gossip.rules.exchange.reply_cache import OpenExchange
+from p2pfl.gossip.rules.low_rank.directions import Directions
+from p2pfl.gossip.rules.low_rank.shapes import Shapes
+from p2pfl.gossip.rules.update.momentum import Momentum, QuasiGlobalMomentum
+from p2pfl.gossip.rules.update.rule import UpdateRule
 
 TIMEOUT_S = 1.0
 TICK_S = 0.25

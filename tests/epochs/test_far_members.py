@@ -11,7 +11,7 @@ from p2pfl.epochs.rules.local import deferral
 from p2pfl.epochs.rules.model.common import Move
 from p2pfl.epochs.rules.network.window import Window
 from p2pfl.node.peers.rpc import Rpc
-from p2pfl.node.requests import RpcResult
+from p2pfl.runtime.requests import RpcResult
 from tests.epochs.test_sharing import Walker
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import STEP_S, Loops, join

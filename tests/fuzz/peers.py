@@ -20,7 +20,6 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import CODECS, LOW_RANK, LOW_RANK_FLOW, Encoded, encode
 from p2pfl.core.exchange.mixing import finish
 from p2pfl.core.links.links import Basis, Choice
-from p2pfl.core.low_rank.shapes import Matrix, Shapes
 from p2pfl.core.membership.directory import Directory
 from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.parameters import Entry, Layout
@@ -50,12 +49,13 @@ from p2pfl.core.wire.messages import (
     payload_of,
 )
 from p2pfl.errors import NetworkError, PeerUnreachable, WireError
+from p2pfl.gossip.rules.low_rank.shapes import Matrix, Shapes
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.discovery.announcement import SERVICE, Announcement, incompatibility, parse_record
 from p2pfl.modes import choose_mode
 from p2pfl.node import Node
-from p2pfl.node.recorder import BUG
 from p2pfl.ports import Evaluation, Learner, Response, Traffic, Update
+from p2pfl.runtime.recorder import BUG
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import run
 from p2pfl.sim.network import Network

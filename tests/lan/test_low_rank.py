@@ -11,15 +11,15 @@ import pytest
 
 from p2pfl.core.codecs import LOW_RANK, Encoded
 from p2pfl.core.events import Exchanged
-from p2pfl.core.low_rank.shapes import shapes_of
 from p2pfl.core.wire import wire
+from p2pfl.gossip.rules.low_rank.shapes import shapes_of
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.transport.bodies import SMALL_BYTES
-from tests.core.low_rank.layouts import divided, layout_of
+from tests.gossip.exchange.drifting import Drifting
+from tests.gossip.rules.low_rank.layouts import divided, layout_of
 from tests.lan.live import running
 from tests.lan.test_tls import member
 from tests.lan.transport.test_http import FakeService, come_true, exchange, packet, serving
-from tests.node.exchange.drifting import Drifting
 from tests.node.swarm import Memory
 
 LAYOUT = layout_of((1500, 2000), (300_000,), statistics=100)

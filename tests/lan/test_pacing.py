@@ -12,8 +12,8 @@ import pytest
 from p2pfl.core.events import Exchanged, Fault, MemberChanged, Notice
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.node import Node
-from p2pfl.node.throttle import THROTTLED
 from p2pfl.ports import Checkpoint
+from p2pfl.runtime.throttle import THROTTLED
 from tests.lan.live import running
 from tests.lan.transport.test_http import come_true
 from tests.node.swarm import Memory, Quadratic, virtual

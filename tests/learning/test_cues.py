@@ -12,7 +12,7 @@ from p2pfl.config import PrivacyConfig
 from p2pfl.core.parameters import read_only
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.core.update.base import Base
-from p2pfl.core.update.ceiling import ADAM_CEILING
+from p2pfl.gossip.rules.update.ceiling import ADAM_CEILING
 from p2pfl.learning.numpy_learner import NumpyLearner
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task import build_learner, find_task, prepare

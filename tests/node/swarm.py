@@ -17,14 +17,13 @@ import numpy as np
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Event, Fault, Notice
 from p2pfl.core.exchange.mixing import finish
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters import Entry, Layout, Vector
 from p2pfl.core.trust import EquivocationProof
 from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.errors import LearnerError
+from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.modes import choose_mode
 from p2pfl.node import Node
-from p2pfl.node.recorder import BUG
 from p2pfl.ports import (
     Checkpoint,
     DeviceMonitor,
@@ -39,6 +38,7 @@ from p2pfl.ports import (
     Transport,
     Update,
 )
+from p2pfl.runtime.recorder import BUG
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import SimSigner
 from p2pfl.sim.loop import HOST, HostContext, VirtualLoop, run

@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.core.wire.messages import Probe
 from p2pfl.errors import PeerTimeout
-from p2pfl.node.work import STALLED_S
+from p2pfl.runtime.work import STALLED_S
 from p2pfl.sim.loop import HOST, compute
 from tests.node.sites import GOAL, Private, false_alarms, row, start_site
 from tests.node.stalls import stall, stalling

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 from p2pfl.build.options import config_from_options
-from p2pfl.core.update.correction import GAIN, LEAK
 from p2pfl.core.update.schedule import SharedSchedule
+from p2pfl.gossip.rules.update.correction import GAIN, LEAK
 from tests.docs.recording import Configured
 from tests.docs.test_sent import TASK
 from tests.node.swarm import Quadratic, virtual

@@ -6,7 +6,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from p2pfl.core.exchange.catch_up import FIRST_VALUES
+from p2pfl.gossip.rules.exchange.catch_up import FIRST_VALUES
 from tests.core.world import normal
 from tests.node.swarm import Quadratic, virtual
 from tests.results.runs import until_ended

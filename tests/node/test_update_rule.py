@@ -7,10 +7,10 @@ import pytest
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import LARGE_VALUES
-from p2pfl.core.update.momentum import MEMORY_STEPS
-from p2pfl.core.update.rule import choose_rule
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.core.update.stage import Stage
+from p2pfl.gossip.rules.update.momentum import MEMORY_STEPS
+from p2pfl.gossip.rules.update.rule import choose_rule
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint
 from tests.node.swarm import Quadratic, virtual

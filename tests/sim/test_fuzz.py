@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from p2pfl.core.exchange import low_rank_flows
+from p2pfl.gossip.rules.exchange import low_rank_flows
 from p2pfl.scenario.spec import Scenario
 from p2pfl.sim.faults import Conditions
 from tests.sim.fuzz import OWN_WORLDS, report

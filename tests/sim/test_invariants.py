@@ -20,8 +20,8 @@ from p2pfl.core.exchange.mixing import (
     add_flow_step,
     subtract_flow_step,
 )
-from p2pfl.core.exchange.reply_cache import OpenExchange, OpenExchanges
-from p2pfl.node.exchange.initiator import Initiator
+from p2pfl.gossip.exchange.initiator import Initiator
+from p2pfl.gossip.rules.exchange.reply_cache import OpenExchange, OpenExchanges
 from p2pfl.scenario.sim_engine.stage_sim import simulate
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
@@ -210,7 +210,7 @@ def test_6_the_clip_of_momentum_keeps_sleepers_together_where_the_loss_is_flat(m
         return np.median(trace.distance[20:])
 
     clipped = distance()
-    monkeypatch.setattr("p2pfl.core.update.momentum.JUMP", np.inf)
+    monkeypatch.setattr("p2pfl.gossip.rules.update.momentum.JUMP", np.inf)
     assert distance() > 2 * clipped
 
 

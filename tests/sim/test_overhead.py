@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.cycle.pace import SHARE
 from p2pfl.core.events import Cycle
+from p2pfl.gossip.rules.pace import SHARE
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.scenario.load import dump
 from p2pfl.sim.world import World

@@ -11,7 +11,7 @@ import pytest
 from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.results.seal import model_digest
 from p2pfl.machine import device
-from p2pfl.node.work import frozen_copy
+from p2pfl.runtime.work import frozen_copy
 from p2pfl.storage.scratch import ScratchFiles, has_disk
 from p2pfl.support.pages import page_out
 

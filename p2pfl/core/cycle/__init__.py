@@ -1,1 +1,1 @@
-"""When a cycle ends: the pace, and what a node tells a learner between two steps."""
+"""What a node tells a learner between two steps."""

@@ -1,5 +1,1 @@
-"""The exchange of models between two nodes; `exchange.py` has the state machine of both ends."""
-
-from p2pfl.core.exchange.exchange import GossipState
-
-__all__ = ["GossipState"]
+"""What all modes know of mixing: how members are weighted, and the work on a payload."""

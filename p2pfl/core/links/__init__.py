@@ -1,1 +1,1 @@
-"""Estimates of links, and what is sent over them."""
+"""Estimates of links and processors, and the data plan."""

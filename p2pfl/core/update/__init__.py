@@ -1,1 +1,1 @@
-"""What happens to a training update before and after it is added to the model."""
+"""The parts of an update that a learner takes part in: its base, rates, moments and norms."""

@@ -18,7 +18,7 @@ from p2pfl.epochs.rules.network import lag
 from p2pfl.epochs.rules.network.link import NO_ROW
 from p2pfl.epochs.rules.plan.phases import Course
 from p2pfl.node.components import Components
-from p2pfl.node.work import Signal
+from p2pfl.runtime.work import Signal
 from p2pfl.support.units import list_text
 
 

@@ -33,7 +33,7 @@ from p2pfl.epochs.rules.plan.seats import Roster, Seat
 from p2pfl.epochs.rules.plan.shortfall import missed_after
 from p2pfl.node.components import Components
 from p2pfl.node.gossip_bridge import GossipBridge
-from p2pfl.node.work import Lock, Spawn
+from p2pfl.runtime.work import Lock, Spawn
 
 _REQUEST_SHARE = 0.6
 """Of the requests that a peer allows; the rest is for other messages."""

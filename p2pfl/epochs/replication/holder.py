@@ -13,7 +13,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.parameters import CHUNK, Vector, chunks, squared
 from p2pfl.core.parameters.initial import UNRELATED, are_unrelated, beginning_of
 from p2pfl.core.wire.messages import ShareUpdates
@@ -29,9 +28,10 @@ from p2pfl.epochs.rules.network.pace import crowding
 from p2pfl.epochs.rules.network.source import flaw_of
 from p2pfl.epochs.rules.plan.seats import Roster
 from p2pfl.errors import WireError
+from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.node.components import Components
 from p2pfl.node.exchange.responder import Handlers
-from p2pfl.node.work import Signal, Spawn, drive
+from p2pfl.runtime.work import Signal, Spawn, drive
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)

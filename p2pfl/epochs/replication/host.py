@@ -19,8 +19,8 @@ from p2pfl.epochs.rules.plan.progress import work_of
 from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.rules.plan.seats import Roster
 from p2pfl.node.components import Components
-from p2pfl.node.work import Spawn
 from p2pfl.results.sealer import Sealer
+from p2pfl.runtime.work import Spawn
 
 
 class Host(Holder):

@@ -10,7 +10,7 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.update import Change
-from p2pfl.node.work import Lock
+from p2pfl.runtime.work import Lock
 
 _LEAST_BYTES = 16 << 20
 

@@ -39,7 +39,7 @@ from p2pfl.epochs.rules.network.pace import crowding
 from p2pfl.epochs.rules.network.window import OVERLAP, Window
 from p2pfl.errors import WireError
 from p2pfl.node.components import Components
-from p2pfl.node.work import Signal, Spawn
+from p2pfl.runtime.work import Signal, Spawn
 
 RETRY_S = 0.25
 _POLL_MIN_S = 0.02

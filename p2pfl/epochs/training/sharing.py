@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.cycle.pace import SHARE
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.epochs.replication.handoff import Draft, ForGuests, Handoff
@@ -41,6 +40,7 @@ from p2pfl.epochs.training.vote import Vote
 from p2pfl.epochs.training.weighing import Weighing, data_shares
 from p2pfl.epochs.training.weights import Weights
 from p2pfl.errors import LearnerError
+from p2pfl.gossip.rules.pace import SHARE
 from p2pfl.node.components import Components
 from p2pfl.ports import Clock
 

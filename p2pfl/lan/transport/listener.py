@@ -44,8 +44,8 @@ from p2pfl.lan.transport.readiness import Readiness
 from p2pfl.lan.transport.sockets import ListeningSockets
 from p2pfl.machine.forks import close_on_fork
 from p2pfl.machine.worker import background
-from p2pfl.node.work import MOST_ADDED_S, STALLED_S, RunningTimeout
 from p2pfl.ports import Service
+from p2pfl.runtime.work import MOST_ADDED_S, STALLED_S, RunningTimeout
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials, PeerNode

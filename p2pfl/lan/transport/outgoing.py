@@ -17,7 +17,7 @@ from aiohttp.tracing import Trace
 
 from p2pfl.errors import PeerError, PeerForeign, PeerGone, PeerUnreachable, PeerUntimely
 from p2pfl.lan.transport.forward_proxy import ForwardProxy, ProxyConnector
-from p2pfl.node.work import RunningTimeout
+from p2pfl.runtime.work import RunningTimeout
 from p2pfl.support.system import error_text
 
 if TYPE_CHECKING:

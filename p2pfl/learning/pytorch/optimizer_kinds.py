@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from p2pfl.core.update.ceiling import adam_headroom, sgd_headroom
+from p2pfl.gossip.rules.update.ceiling import adam_headroom, sgd_headroom
 from p2pfl.learning.pytorch.optimizer import PlainSGD
 
 _OF_ADAPTIVE = {"betas", "beta1", "beta2", "ns_steps", "use_muon", "etas", "eps"}

@@ -81,7 +81,7 @@ def _is_set_by_program() -> bool:
     """Whether the assignment comes neither from an import nor from a task that we call."""
     stack = traceback.walk_stack(sys._getframe(2))
     callers = [str(frame.f_globals.get("__name__")) for frame, _ in stack]
-    ours = "p2pfl.learning.", "p2pfl.node.", "p2pfl.scenario.engine.program"
+    ours = "p2pfl.learning.", "p2pfl.node.", "p2pfl.gossip.", "p2pfl.scenario.engine.program"
     is_task = any(name.startswith(ours) for name in callers)
     is_import = "importlib" in callers[0] or __name__ in callers
     return not is_import and (_script.get() is not None or not is_task)

@@ -22,7 +22,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.cycle.cues import Cues
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, is_finite
 from p2pfl.core.parameters.parts import PART_VALUES
@@ -31,6 +30,7 @@ from p2pfl.core.update.base import Movement
 from p2pfl.core.update.norm_control import NormControl
 from p2pfl.core.update.schedule import SharedSchedule
 from p2pfl.errors import LearnerError
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.timing import Channel, Timing
 from p2pfl.loop.background.working_copy import Weights, WorkingCopy

@@ -13,18 +13,18 @@ from typing import Any, TypeVar, cast
 
 from p2pfl.build import Prepared
 from p2pfl.config import StopConfig
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.seal import Seal
 from p2pfl.dashboard.attendance import Attendance
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.runtime import Runtime
 from p2pfl.models.keeper import Keeper
 from p2pfl.node import Node, member_status
 from p2pfl.node.status import describe
-from p2pfl.node.training.privacy import Spending
-from p2pfl.node.training.stop import stop_reason
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.runtime.privacy import Spending
+from p2pfl.runtime.stop import stop_reason
 from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.update.base import Base, Movement
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.timing import Channel, Timing
 

@@ -14,13 +14,13 @@ from typing import Any
 from p2pfl.core.generations import steps_of
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
 from p2pfl.errors import ConfigError
+from p2pfl.gossip.exchange.initiator import LEAVING_S
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.loop.gossip.norms import LoopNorms
 from p2pfl.loop.protocol import Checked, CloseCause, Loop
 from p2pfl.loop.script_model import Holds, ScriptModel
 from p2pfl.node.config_checks import idle_in_gossip
-from p2pfl.node.exchange.initiator import LEAVING_S
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.spool import tell
 from p2pfl.support.text import one_line

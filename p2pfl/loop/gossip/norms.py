@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from p2pfl.loop.background.learner import LoopLearner
 
 if TYPE_CHECKING:
-    from p2pfl.core.update.batch_norm import BatchNormStage
+    from p2pfl.gossip.rules.update.batch_norm import BatchNormStage
 
 
 class LoopNorms:

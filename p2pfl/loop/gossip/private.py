@@ -6,8 +6,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from p2pfl.core.exchange import GossipState
 from p2pfl.errors import TaskError
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.learning.data.data import Data
 from p2pfl.learning.data.loader import Loader
 from p2pfl.learning.private.private import Mechanism

@@ -1,1 +1,1 @@
-"""Both ends of an exchange, and fetching the model of a peer."""
+"""Whom a node exchanges with, and its answers to all requests."""

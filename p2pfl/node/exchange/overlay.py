@@ -28,7 +28,7 @@ from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Rumour
 from p2pfl.errors import WireError
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.peers.rpc import Rpc
-from p2pfl.node.work import Spawn
+from p2pfl.runtime.work import Spawn
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ import numpy as np
 from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.topology import Rule
 from p2pfl.errors import RuleError
-from p2pfl.node.exchange.ports import SLOW
+from p2pfl.gossip.ports import SLOW
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.support.registry import Registry, ResultError, guarded
 

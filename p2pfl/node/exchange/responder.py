@@ -19,9 +19,6 @@ from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes, codec_of
-from p2pfl.core.cycle.pace import Pace
-from p2pfl.core.exchange import GossipState
-from p2pfl.core.exchange.catch_up import TEACHER_EXTENSION
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
@@ -29,7 +26,6 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import size_of
 from p2pfl.core.trust import new_digest
-from p2pfl.core.update.correction import unpack_pace
 from p2pfl.core.wire.messages import (
     Ack,
     Body,
@@ -48,20 +44,24 @@ from p2pfl.core.wire.messages import (
     mismatch,
     payload_of,
 )
-from p2pfl.node.exchange.calls import Calls, pack_wait
-from p2pfl.node.exchange.neighbourhood import Neighbourhood
-from p2pfl.node.exchange.uploads import Uploads
+from p2pfl.gossip.exchange.calls import Calls, pack_wait
+from p2pfl.gossip.exchange.neighbourhood import Neighbourhood
+from p2pfl.gossip.exchange.uploads import Uploads
+from p2pfl.gossip.rules.exchange import GossipState
+from p2pfl.gossip.rules.exchange.catch_up import TEACHER_EXTENSION
+from p2pfl.gossip.rules.pace import Pace
+from p2pfl.gossip.rules.update.correction import unpack_pace
 from p2pfl.node.peers.documents import DocumentGossip
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.recorder import Recorder
-from p2pfl.node.throttle import Throttle
 from p2pfl.ports import Checkpoint, Clock, HandlerResult, Relay, Response
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.throttle import Throttle
 
 if TYPE_CHECKING:
-    from p2pfl.node.exchange.fault_models import FaultModelWatch
+    from p2pfl.gossip.exchange.fault_models import FaultModelWatch
 
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S, _DOWNLOADING_RETRY_S = 0.05, 3.0
@@ -126,7 +126,7 @@ class Responder:
 
     def __post_init__(self) -> None:
         if not self.rpc.learner.has_data and self.state.robust is None:
-            from p2pfl.node.exchange.fault_models import FaultModelWatch
+            from p2pfl.gossip.exchange.fault_models import FaultModelWatch
 
             self.fault_models = FaultModelWatch()
         limits = self.config.limits

@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Protocol
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.node.hooks import SpeedWatch
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.recorder import Recorder
 from p2pfl.node.training.checkpointer import Checkpointer
 from p2pfl.ports import Clock
+from p2pfl.runtime.recorder import Recorder
 
 
 class Owner(Protocol):

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, TypeVar
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
@@ -27,11 +26,12 @@ from p2pfl.core.replication.documents import Document, DocumentStore
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Holding, Packet, Reason, Sync, Synced
 from p2pfl.errors import WireError
+from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor
+from p2pfl.runtime.work import Spawn
 
 if TYPE_CHECKING:
     from p2pfl.node.peers.metered_syncs import MeteredSyncs

@@ -25,7 +25,6 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import age_of, generation_of, is_behind, leading_steps, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
@@ -44,8 +43,9 @@ from p2pfl.core.weights import Cause
 from p2pfl.core.wire.capabilities import COMMON_END, Capability
 from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import StateError, WireError
-from p2pfl.node.recorder import Recorder
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.ports import Checkpoint, Clock, Learner
+from p2pfl.runtime.recorder import Recorder
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)

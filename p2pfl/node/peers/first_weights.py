@@ -19,7 +19,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import NamedTuple
 
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.generations import generation_of, is_behind, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
@@ -27,6 +26,7 @@ from p2pfl.core.parameters.initial import SAME_START, are_unrelated
 from p2pfl.core.results.provenance import SETTLING_STEPS
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Body, Packet
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.node.peers.experiments import Experiments
 from p2pfl.ports import Clock, Learner
 from p2pfl.support.text import printable

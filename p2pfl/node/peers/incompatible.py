@@ -13,15 +13,15 @@ from difflib import SequenceMatcher
 from functools import cached_property
 from typing import NamedTuple
 
-from p2pfl.core.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.parameters import Layout
 from p2pfl.core.wire import VERSION, releases
 from p2pfl.core.wire.messages import NO_MODEL, Packet, Reason, Refused, mismatch
-from p2pfl.node.recorder import Recorder
+from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.ports import Clock, PeerAnnouncement
+from p2pfl.runtime.recorder import Recorder
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)

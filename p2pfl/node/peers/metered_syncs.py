@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.links.data_plan import BURST
 from p2pfl.core.replication.documents import DocumentStore
-from p2pfl.node.throttle import Throttle
 from p2pfl.ports import Clock
+from p2pfl.runtime.throttle import Throttle
 
 
 @dataclass(kw_only=True)

@@ -18,9 +18,9 @@ from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Refused, Status
 from p2pfl.node.peers.rpc import Rpc
-from p2pfl.node.requests import METERED_SILENCE_S
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock
+from p2pfl.runtime.requests import METERED_SILENCE_S
+from p2pfl.runtime.work import Spawn
 
 log = logging.getLogger(__name__)
 

@@ -19,8 +19,8 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet, ShareUpdates
 from p2pfl.errors import WireError
 from p2pfl.node.peers.incompatible import named
-from p2pfl.node.recorder import Recorder
 from p2pfl.ports import Learner
+from p2pfl.runtime.recorder import Recorder
 from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)

@@ -21,19 +21,19 @@ from dataclasses import dataclass, field
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Outcome
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.failure_detector import RETRY_ALONE_S, ProbeRequest
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Ack, Packet, Probe, Reason, Refused, Status
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.one_way import METERED_SILENCE_S, OneWayLinks
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.recorder import Recorder
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, PeerAnnouncement
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.work import Spawn
 
 log = logging.getLogger(__name__)
 

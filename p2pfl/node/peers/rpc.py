@@ -15,7 +15,6 @@ from typing import Protocol
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import LOW_RANK_FLOW, Bytes, largest_nbytes
 from p2pfl.core.events import REJECTED, Outcome
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.exchange.masses import pack_ratio
 from p2pfl.core.exchange.mixing import Mixing, MixResult
 from p2pfl.core.lateness import STALLS, Lateness, claimed_stalls, overlap_s
@@ -67,17 +66,18 @@ from p2pfl.errors import (
     VersionError,
     WireError,
 )
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.node.peers.experiments import Experiments
 from p2pfl.node.peers.first_weights import FirstWeights
 from p2pfl.node.peers.incompatible import Incompatible
 from p2pfl.node.peers.peer_settings import PeerSettings
 from p2pfl.node.peers.shared_status import SharedStatus
 from p2pfl.node.peers.trust import Trust
-from p2pfl.node.recorder import Recorder
-from p2pfl.node.requests import RpcResult
-from p2pfl.node.throttle import Throttle
-from p2pfl.node.work import MOST_ADDED_S, RunningTimeout, inactivity_timeout
 from p2pfl.ports import Clock, Learner, Transport
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.requests import RpcResult
+from p2pfl.runtime.throttle import Throttle
+from p2pfl.runtime.work import MOST_ADDED_S, RunningTimeout, inactivity_timeout
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.mismatch import in_statuses
 from p2pfl.core.parameters.sketch import BUCKETS, add_sketch, sketch_seed
@@ -21,6 +20,7 @@ from p2pfl.core.replication.status import StatusGossip, consensus_distance, summ
 from p2pfl.core.topology import parse_rule
 from p2pfl.core.wire import Value
 from p2pfl.core.wire.messages import Body, CaughtUp, NodeStatus, payload_of
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.ports import Clock
 
 log = logging.getLogger(__name__)

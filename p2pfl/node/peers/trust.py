@@ -20,7 +20,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.membership import Membership
 from p2pfl.core.trust import (
     EquivocationDetector,
@@ -31,11 +30,12 @@ from p2pfl.core.trust import (
     statement_bytes,
 )
 from p2pfl.core.wire.messages import Packet, Reason, Revocation, SignedDigest
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.node.peers.copies import Copies
 from p2pfl.node.peers.incompatible import named
-from p2pfl.node.recorder import Recorder
-from p2pfl.node.work import Spawn
 from p2pfl.ports import Clock, Executor, RevocationList, Signer
+from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.work import Spawn
 from p2pfl.support.units import list_text
 
 log = logging.getLogger(__name__)

@@ -1,1 +1,1 @@
-"""The training cycle, and the models and checkpoints that it leaves."""
+"""The checkpoints and the kept models that training leaves."""

@@ -8,14 +8,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange import GossipState
 from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.update.rest import Rest
 from p2pfl.errors import OutOfMemoryError, memory_errors
-from p2pfl.node.recorder import Recorder
+from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.ports import Checkpoint, Clock, Executor, Learner, State, Store
+from p2pfl.runtime.recorder import Recorder
 
 log = logging.getLogger(__name__)
 

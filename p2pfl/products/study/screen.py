@@ -14,8 +14,7 @@ from typing import Any
 
 from p2pfl.config import DeviceConfig
 from p2pfl.config.sections import StopConfig
-from p2pfl.core.links.budget import allows_low_rank
-from p2pfl.node.training.privacy import study_hours
+from p2pfl.gossip.rules.links.budget import allows_low_rank
 from p2pfl.products import media
 from p2pfl.products.study.dry_check import Fit, dry_embedders
 from p2pfl.products.study.settings import has_roster_file
@@ -28,6 +27,7 @@ from p2pfl.products.tables.kinds import KINDS
 from p2pfl.products.tables.kinds.category import CategorySpec
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.sums.cautions import outside_sentences
+from p2pfl.runtime.privacy import study_hours
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.text import printable
 from p2pfl.support.units import and_list, count_text, list_text

@@ -16,13 +16,13 @@ from p2pfl.config import DeviceConfig, TableConfig
 from p2pfl.config.auto import AUTO
 from p2pfl.config.configuring import put
 from p2pfl.errors import ConfigError
-from p2pfl.node.training.privacy import study_hours
 from p2pfl.products.study.approval import SPEC_FILE, TASK_FOLDER, state_dir_for
 from p2pfl.products.study.own_choices import OwnChoices
 from p2pfl.products.study.study import Study
 from p2pfl.products.tables.columns.table import Table, name_key
 from p2pfl.products.tables.spec.spec import ClassLabel
 from p2pfl.products.tables.task.resuming import with_earlier_options
+from p2pfl.runtime.privacy import study_hours
 from p2pfl.storage import state_files
 from p2pfl.storage.identity import STUDY_FOLDER
 from p2pfl.support import shell

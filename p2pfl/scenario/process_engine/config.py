@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 
 from p2pfl.errors import ConfigError
+from p2pfl.gossip.training.between_cycles import OWN_EVERY
 from p2pfl.learning.data.data import labels
 from p2pfl.learning.partition import OWNERS, Labels
 from p2pfl.learning.task import BUILT_IN, find_task, read_data
 from p2pfl.learning.user_code import unreceived
 from p2pfl.node.config_checks import unused_by
-from p2pfl.node.training.between_cycles import OWN_EVERY
 from p2pfl.scenario.engine.churn import initially_absent
 from p2pfl.scenario.engine.dealing import owners_at_start
 from p2pfl.scenario.engine.epochs import ends_by_epochs

@@ -24,13 +24,13 @@ from numpy.typing import NDArray
 from p2pfl.core.codecs import encode
 from p2pfl.core.exchange.mixing import Mixing, finish
 from p2pfl.core.parameters import Vector
-from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.core.wire.messages import AGE_MAX, Body, Busy, CatchUp, Exchange, Flow, Packet
 from p2pfl.epochs.members.member import Member
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.update import Change
 from p2pfl.epochs.run import PlannedRun
 from p2pfl.errors import PeerUnreachable
+from p2pfl.gossip.rules.update.momentum import QuasiGlobalMomentum
 from p2pfl.learning.private.inversion import Reading, Target
 from p2pfl.ports import HandlerResult, Response, Service, Transport
 from p2pfl.sim.host import Host

@@ -15,11 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.links.budget import RANK, budget_of
-from p2pfl.core.low_rank import basis
-from p2pfl.core.low_rank.directions import Directions
-from p2pfl.core.low_rank.shapes import Shapes
 from p2pfl.core.parameters import Vector
+from p2pfl.gossip.rules.links.budget import RANK, budget_of
+from p2pfl.gossip.rules.low_rank import basis
+from p2pfl.gossip.rules.low_rank.directions import Directions
+from p2pfl.gossip.rules.low_rank.shapes import Shapes
 from p2pfl.learning.private.inversion import Target
 from p2pfl.ports import Learner
 

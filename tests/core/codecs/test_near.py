@@ -8,12 +8,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pfl.core.codecs import Encoded, near, round_trip_nbytes
-from p2pfl.core.exchange.catch_up import Transfer
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.parameters.parts import Part, bitmap_of, unit_of, units_in
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Busy, Cancelled, Flow, Model, Packet, Reason
 from p2pfl.errors import WireError
+from p2pfl.gossip.rules.exchange.catch_up import Transfer
 from tests.core.world import gossip_state, initiate, normal, respond, settle, sum64
 
 

@@ -9,8 +9,8 @@ import pytest
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import LOW_RANK, Encoded, round_trip_nbytes
 from p2pfl.core.links.cpu_load import Load, LoadMeter, claimed_load
-from p2pfl.core.links.link_policy import LinkPolicy
 from p2pfl.core.links.links import Basis, Choice, PeerTimes, slow_bytes_per_s
+from p2pfl.gossip.rules.links.link_policy import LinkPolicy
 
 IDLE = Load(0.0, 1.0)
 BUSY = Load(0.015, 8.0)

@@ -12,10 +12,10 @@ from p2pfl.core.parameters.matmul import matmul
 LOW_RANK_WORK = """
 import sys, time
 import numpy as np
-from p2pfl.core.low_rank import basis
-from p2pfl.core.low_rank.directions import Directions
-from p2pfl.core.low_rank.shapes import shapes_of
-from tests.core.low_rank.layouts import layout_of
+from p2pfl.gossip.rules.low_rank import basis
+from p2pfl.gossip.rules.low_rank.directions import Directions
+from p2pfl.gossip.rules.low_rank.shapes import shapes_of
+from tests.gossip.rules.low_rank.layouts import layout_of
 
 layout = layout_of((8000, 200), (300, 1500), (1500, 300), (400, 400), (64, 9000))
 shapes, rng = shapes_of(layout, int(sys.argv[1])), np.random.default_rng(0)

@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.update.base import Base, Movement
-from p2pfl.core.update.correction import DriftCorrection
+from p2pfl.gossip.rules.update.correction import DriftCorrection
 from tests.core.world import gossip_state, normal, run_all
 
 

@@ -12,7 +12,7 @@ from p2pfl.config import LimitsConfig
 from p2pfl.core.wire.messages import Probe
 from p2pfl.errors import PeerUnreachable
 from p2pfl.lan.transport import http
-from p2pfl.node.work import STALLED_S
+from p2pfl.runtime.work import STALLED_S
 from tests.lan.test_tls import ANNA, member
 from tests.lan.transport.test_http import PATIENCE_S, connected, packet, serving
 

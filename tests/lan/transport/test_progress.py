@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from p2pfl.node.work import inactivity_timeout
 from p2pfl.ports import REQUEST_PROGRESS, RequestProgress
+from p2pfl.runtime.work import inactivity_timeout
 from tests.lan.transport.test_http import come_true, encoded, exchange, packet, serving
 
 

@@ -8,7 +8,7 @@ import pytest
 
 import p2pfl
 from p2pfl import testing
-from p2pfl.core.update.ceiling import ADAM_CEILING, SGD_CEILING
+from p2pfl.gossip.rules.update.ceiling import ADAM_CEILING, SGD_CEILING
 from p2pfl.learning.task import build_learner, find_task
 
 torch = pytest.importorskip("torch")

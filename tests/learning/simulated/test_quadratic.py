@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import read_only
-from p2pfl.core.update.momentum import QuasiGlobalMomentum
 from p2pfl.errors import TaskError
+from p2pfl.gossip.rules.update.momentum import QuasiGlobalMomentum
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.ports import Learner
 

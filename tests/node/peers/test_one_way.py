@@ -30,7 +30,7 @@ from tests.node.sites import (
     start_sites,
 )
 from tests.node.swarm import ManualDiscovery, Quadratic, TransportProxy, targets, virtual
-from tests.node.test_throttle import FakeDevice
+from tests.runtime.test_throttle import FakeDevice
 
 ROBUST = {"fault_model": "byzantine"}
 LARGE = np.random.default_rng(1).normal(size=100_000).astype(np.float32)

@@ -15,11 +15,11 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from p2pfl.core.cycle.pace import SHARE
 from p2pfl.epochs.rules.local.budget import cheap_bytes
 from p2pfl.epochs.rules.model.products import Matrix
 from p2pfl.epochs.rules.model.update import BYTES_MAX
 from p2pfl.epochs.rules.network.capacity import Capacity
+from p2pfl.gossip.rules.pace import SHARE
 
 CALLS_AT_ONCE = 3
 """A node calls so many neighbours at a time."""

@@ -15,12 +15,12 @@ from collections.abc import Callable, Collection, Mapping
 
 import numpy as np
 
-from p2pfl.core.exchange.byzantine import CORRUPT_FACTOR
 from p2pfl.core.parameters import chunks, is_finite, squared
 from p2pfl.epochs.rules.model.replica import Replica
 from p2pfl.epochs.rules.model.snapshot import Download, Snapshot
 from p2pfl.epochs.rules.model.update import BYTES_MAX, Stream
 from p2pfl.epochs.rules.network.link import NO_ROW, Link
+from p2pfl.gossip.rules.exchange.byzantine import CORRUPT_FACTOR
 from p2pfl.support.pages import page_out
 
 _SOURCE_SILENT_S = 120.0

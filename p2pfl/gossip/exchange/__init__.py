@@ -1,0 +1,1 @@
+"""The exchanges that a node begins or holds, and fetching the model of a peer."""

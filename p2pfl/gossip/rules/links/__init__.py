@@ -1,0 +1,1 @@
+"""What a node sends over a link, and how often."""

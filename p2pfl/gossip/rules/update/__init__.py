@@ -1,0 +1,1 @@
+"""What happens to a training update before and after it is added to the model."""

@@ -1,0 +1,1 @@
+"""The cycle of gossip, and what a node does between two cycles."""
