@@ -35,7 +35,7 @@ from torch import Tensor, nn
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import factors
-from p2pfl.lockstep.rules.notes import Plan, Seat, Term, Update
+from p2pfl.lockstep.rules.notes import RoundPlan, RoundSeat, RoundUpdate, Term
 
 Rows = tuple[Tensor, Tensor]
 TEST_EVERY = 4
@@ -111,7 +111,7 @@ class Run:
         self.optimizers = [torch.optim.Adam(self.model.parameters(), fused=True) for _ in (0, 1)]
         self.weights = ModuleWeights(self.model.train())
         self.x = self.weights.read()
-        self.last: dict[int, tuple[Update, Any]] = {}
+        self.last: dict[int, tuple[RoundUpdate, Any]] = {}
 
     def fork(self) -> Run:
         """Return a copy that shares the module, which every use fills anew."""
@@ -123,11 +123,11 @@ class Run:
         return other
 
     def play(self, until: int, members: Sequence[int] = (0, 1)) -> Run:
-        seats = tuple(Seat(str(m), str(m), self.rounds * self.round_steps) for m in (0, 1))
+        seats = tuple(RoundSeat(str(m), str(m), self.rounds * self.round_steps) for m in (0, 1))
         while self.round < until:
             self.last |= {member: self._train(member) for member in members}
             terms = [Term(m, self.last[m][0], is_stand_in=m not in members) for m in (0, 1)]
-            weights = factors(Plan(1, self.rounds, seats), terms, adds=True)
+            weights = factors(RoundPlan(1, self.rounds, seats), terms, adds=True)
             updates = [coding.Weighted(self.last[m][1], *weights[m]) for m in (0, 1)]
             list(coding.add(self.weights.layout, self.x, updates))
             self.round += 1
@@ -140,7 +140,7 @@ class Run:
         tests = ((x[::TEST_EVERY], y[::TEST_EVERY]) for x, y in self.rows)
         return np.array([100 * (self.model(x).argmax(1) == y).float().mean() for x, y in tests])
 
-    def _train(self, member: int) -> tuple[Update, Any]:
+    def _train(self, member: int) -> tuple[RoundUpdate, Any]:
         (x, y), optimizer = self.rows[member], self.optimizers[member]
         training = (torch.arange(len(y)) % TEST_EVERY).nonzero()[:, 0]
         self.weights.write(self.x)
@@ -157,7 +157,7 @@ class Run:
             optimizer.step()
         arrays = (one.detach().reshape(-1).numpy() for one in self.weights.parameters())
         data = coding.encode(self.weights.layout, arrays, self.x)
-        return Update(b"", data.size, self.round_steps, rates, sets_pace=True), data
+        return RoundUpdate(b"", data.size, self.round_steps, rates, sets_pace=True), data
 
 
 def leavings(run: Run, absences: Sequence[int]) -> Iterator[tuple[str, Any, Any]]:

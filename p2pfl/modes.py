@@ -31,7 +31,7 @@ from p2pfl.runtime.work import Spawn
 if TYPE_CHECKING:
     from p2pfl.epochs.replication.host import Host
     from p2pfl.epochs.run import PlannedRun
-    from p2pfl.lockstep.relay import Relay
+    from p2pfl.lockstep.relay import RoundRelay
     from p2pfl.results.sealed_run import SealedRun
     from p2pfl.results.sealer import Sealer
 
@@ -87,10 +87,10 @@ def _as_host(node: Node, inputs: ModeInputs, gossip: GossipMode) -> GossipMode:
     return gossip
 
 
-def _relay(node: Node, spawn: Spawn) -> Relay:
-    from p2pfl.lockstep.relay import Relay
+def _relay(node: Node, spawn: Spawn) -> RoundRelay:
+    from p2pfl.lockstep.relay import RoundRelay
 
-    return Relay(node, spawn)
+    return RoundRelay(node, spawn)
 
 
 def _host(node: Node, spawn: Spawn) -> Host:
@@ -154,7 +154,7 @@ def _attach(node: Node, run: SealedRun) -> None:
 
 
 class _OnDemand:
-    """A host's `hooks.Service` for a kind of run, which is loaded when its first member calls.
+    """A host's `hooks.ModeService` for a kind of run, which is loaded when its first member calls.
 
     Args:
         request: the type of the members' calls.
@@ -162,7 +162,7 @@ class _OnDemand:
     """
 
     def __init__(
-        self, capability: Capability, request: type[Body], load: Callable[[], Relay | Host]
+        self, capability: Capability, request: type[Body], load: Callable[[], RoundRelay | Host]
     ) -> None:
         self.capabilities: int = capability.value
         self.handlers: Handlers = {request: self}
@@ -170,7 +170,7 @@ class _OnDemand:
         self._called = asyncio.Event()
 
     @cached_property
-    def _service(self) -> Relay | Host:
+    def _service(self) -> RoundRelay | Host:
         self._called.set()
         return self._load()
 

@@ -48,7 +48,7 @@ _SMOOTHING, _SETTLED, _WEISZFELD_STEPS = 1e-6, 1e-8, 500
 
 
 @dataclass(frozen=True, slots=True)
-class Rule:
+class AggregationRule:
     """The registry entry of an aggregation rule.
 
     Attributes:
@@ -65,14 +65,14 @@ class Rule:
     from_own: bool = False
 
 
-RULES: Registry[Rule] = Registry("aggregation rule", "aggregate")
+RULES: Registry[AggregationRule] = Registry("aggregation rule", "aggregate")
 
 
 def rule(name: str, **attributes: Any) -> Callable[[Aggregate], Aggregate]:
-    """Register a function as the aggregation rule `name`; see `Rule` for the attributes."""
+    """Register a function as the rule `name`; see `AggregationRule` for the attributes."""
 
     def register(function: Aggregate) -> Aggregate:
-        RULES.add(name, Rule(function, **attributes))
+        RULES.add(name, AggregationRule(function, **attributes))
         return function
 
     return register

@@ -49,7 +49,7 @@ _NO_NAMES: Mapping[str, str] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Kind:
+class TopologyKind:
     """The registry entry of a topology rule.
 
     Attributes:
@@ -69,11 +69,11 @@ class Kind:
     even: bool = False
 
 
-RULES: Registry[Kind] = Registry("neighbour rule", "links")
+RULES: Registry[TopologyKind] = Registry("neighbour rule", "links")
 
 
 def rule(name: str, **attributes: Any) -> Callable[[F], F]:
-    """Register a function as the topology rule `name`; see `Kind` for the attributes.
+    """Register a function as the topology rule `name`; see `TopologyKind` for the attributes.
 
     It takes a node's index and the sorted members, and then the rule's parameter if there is one.
 
@@ -90,7 +90,7 @@ def rule(name: str, **attributes: Any) -> Callable[[F], F]:
                 raise ConfigError(f"the function of the topology '{name}' must take ({wanted})")
             links = wraps(function)(lambda place, members, _: function(place, members))
         about = " ".join((function.__doc__ or "").partition("\n\n")[0].split())
-        RULES.add(name, Kind(links=links, about=about, **attributes))
+        RULES.add(name, TopologyKind(links=links, about=about, **attributes))
         return function
 
     return register

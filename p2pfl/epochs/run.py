@@ -28,14 +28,14 @@ from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Packet, SharedUpdates, ShareUpdates
 from p2pfl.epochs.members.apart import ALL_DONE
-from p2pfl.epochs.members.company import Company, Findings
+from p2pfl.epochs.members.company import Findings, RunCompany
 from p2pfl.epochs.members.guests import Guests
 from p2pfl.epochs.members.meetings import Meetings
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.members.quota import Quota, quota_for
 from p2pfl.epochs.members.start import first_remedies, first_replica, own_seat, starting_run
 from p2pfl.epochs.members.stragglers import Stragglers
-from p2pfl.epochs.replication.handoff import Cycle, Draft, ForGuests, OwnStatistics, ToNode
+from p2pfl.epochs.replication.handoff import Draft, ForGuests, OwnStatistics, StepReport, ToNode
 from p2pfl.epochs.replication.holder import BUSY_S
 from p2pfl.epochs.replication.inbox import NoLock
 from p2pfl.epochs.replication.last_model import LastModel
@@ -46,11 +46,11 @@ from p2pfl.epochs.reporting.status import RunStatus
 from p2pfl.epochs.rules.model.notes import Note
 from p2pfl.epochs.rules.network import lag
 from p2pfl.epochs.rules.network.pace import crowding
-from p2pfl.epochs.rules.plan.phases import BEFORE_END, Course, Phase
+from p2pfl.epochs.rules.plan.phases import BEFORE_END, Course, MemberPhase
 from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.rules.plan.saved import Saved, as_text, from_text
-from p2pfl.epochs.rules.plan.seats import Roster
+from p2pfl.epochs.rules.plan.seats import SeatTable
 from p2pfl.errors import RunError
 from p2pfl.models.keeper import Keeper
 from p2pfl.models.trainers import key_of
@@ -131,11 +131,11 @@ class PlannedRun(SealedRun):
             seat = seat._replace(most=charged.most)
         self.bridge = bridge = GossipBridge(node, spawn)
         _warn_of_idle_keys(node)
-        self.member = member = Member(
+        self.member = member = EpochsMember(
             node,
             seat,
             first_replica(node, bridge.take_weights(), earlier, ended),
-            Roster([seat, *earlier.seats]),
+            SeatTable([seat, *earlier.seats]),
             spawn,
             bridge=bridge,
             lock=lock or NoLock(),
@@ -157,7 +157,7 @@ class PlannedRun(SealedRun):
         # a start after a partial end is a further attempt at the same run
         completes = self.progress.value() == DONE or replica.attempt > earlier.history.attempt
         self.course, self.wait_s = Course(), sealing.terms.wait_s
-        self.company = Company(node, member, sealing, self.course, completes=completes)
+        self.company = RunCompany(node, member, sealing, self.course, completes=completes)
         self.stragglers = Stragglers(self.progress, self.wait_s, node.clock())
         self.guests = Guests(node, self.handoff, bridge)
         self.meetings = Meetings(node, member, self.course, self.wait_s)
@@ -205,7 +205,7 @@ class PlannedRun(SealedRun):
 
     def halts_training(self) -> bool:
         """See `Run`."""
-        return self.course.phase is not Phase.TRAINING or self.is_over
+        return self.course.phase is not MemberPhase.TRAINING or self.is_over
 
     @property
     def _is_meeting(self) -> bool:
@@ -222,7 +222,7 @@ class PlannedRun(SealedRun):
                 self.member.submit(message)
             case Note():
                 self.advice.share(message)
-            case Cycle():
+            case StepReport():
                 self.bridge.record_cycle(*message)
             case OwnStatistics():
                 self.member.publish_statistics(message)
@@ -252,7 +252,7 @@ class PlannedRun(SealedRun):
                 send(is_last=is_last or member.is_alone)
 
         is_last = False
-        while not (member.has_stopped or self.course.phase is Phase.DONE):
+        while not (member.has_stopped or self.course.phase is MemberPhase.DONE):
             yield send_next
             is_last = True
 
@@ -381,7 +381,7 @@ class PlannedRun(SealedRun):
         self._known = frozenset(self.progress.others)
         if found.failure and self.final is None:
             self._fail(found.failure)
-        if course.phase is Phase.FAILED:
+        if course.phase is MemberPhase.FAILED:
             return ""
         await self._follow_last_updates()
         await sealer.tick()
@@ -389,7 +389,7 @@ class PlannedRun(SealedRun):
         self._follow_end()
         if node.mode.spending is not None:
             node.mode.spending.follow_run(course.waiting)
-        self.status.observe(is_training=course.phase is Phase.TRAINING)
+        self.status.observe(is_training=course.phase is MemberPhase.TRAINING)
         if ledger.own != stated:
             self._woken.set()
         if self._is_meeting:
@@ -462,9 +462,9 @@ class PlannedRun(SealedRun):
         self.meetings.expected = expected = frozenset(map(key_of, self.company.expected))
         able = expected - self.meetings.board.ahead().keys() - paused
         self.stragglers.observe(
-            able if course.phase is Phase.TRAINING else set(), self._node.clock()
+            able if course.phase is MemberPhase.TRAINING else set(), self._node.clock()
         )
-        if course.phase is Phase.TRAINING:
+        if course.phase is MemberPhase.TRAINING:
             self.company.warn_of_shortfalls(self.stragglers.protected)
         if course.phase in BEFORE_END:
             self._arrivals.observe()
@@ -482,7 +482,7 @@ class PlannedRun(SealedRun):
             self._end(ALL_DONE[self.plan.unit])
         # without a seal, only the links show that all others have the same updates
         cannot_seal = sealing.phase is SealPhase.TOO_MANY
-        if cannot_seal and course.phase is Phase.SEALING and not self._owes_updates():
+        if cannot_seal and course.phase is MemberPhase.SEALING and not self._owes_updates():
             self.sealer.departure.on_stop(course.ending, self._node.clock())
 
     def _on_seal(self, final: Seal) -> None:

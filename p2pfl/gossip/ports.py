@@ -25,7 +25,7 @@ its exchanges release their slot and weight. Otherwise a few deliberately slow p
 slots, as they try in the scenario `adversary-slow-drip`."""
 
 
-class Admission(Protocol):
+class PeerTrust(Protocol):
     """Says with whom models may be exchanged; see `node/peers/trust.py`."""
 
     signer: Signer | None
@@ -70,7 +70,7 @@ class Peers(Requests, Protocol):
     clock: Clock
 
     @property
-    def trust(self) -> Admission:
+    def trust(self) -> PeerTrust:
         """Of this node in its peers."""
 
     @property

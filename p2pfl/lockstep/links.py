@@ -37,7 +37,7 @@ from p2pfl.core.wire.messages import (
     SignedNote,
 )
 from p2pfl.errors import WireError
-from p2pfl.lockstep.rules.notes import Board
+from p2pfl.lockstep.rules.notes import NoteBoard
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.ports import Clock
 from p2pfl.runtime.work import Signal, Spawn
@@ -80,7 +80,7 @@ class RoundLinks:
     rpc: Rpc
     clock: Clock
     spawn: Spawn
-    board: Board = field(init=False)
+    board: NoteBoard = field(init=False)
     blobs: Blobs = field(init=False)
     changed: Signal = field(default_factory=Signal)
     on_news: Callable[[], None] | None = None
@@ -92,7 +92,7 @@ class RoundLinks:
 
     def __post_init__(self) -> None:
         config, signer = self.rpc.config, self.rpc.trust.signer
-        self.board = Board(
+        self.board = NoteBoard(
             self.me,
             config.swarm,
             sign=signer.sign if signer else None,

@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.exchange.shares import Rule
+from p2pfl.core.exchange.shares import WeightingRule
 from p2pfl.core.generations import steps_of
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite
@@ -34,9 +34,9 @@ from p2pfl.lockstep import wording
 from p2pfl.lockstep.links import TICK_S, RoundLinks
 from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import factors
-from p2pfl.lockstep.rules.comparison import Comparison
+from p2pfl.lockstep.rules.comparison import RoundComparison
 from p2pfl.lockstep.rules.ending import Ending
-from p2pfl.lockstep.rules.notes import SETTINGS_BYTES_MAX, Note, Position, Term, Update
+from p2pfl.lockstep.rules.notes import SETTINGS_BYTES_MAX, Position, RoundNote, RoundUpdate, Term
 from p2pfl.lockstep.rules.rounds import Add, Rounds, Take
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.result_store import ResultStore
@@ -56,7 +56,7 @@ _UNSCORED = Evaluation(math.nan, None, 0)
 
 
 @dataclass(kw_only=True)
-class Member:
+class LockstepMember:
     """A loop calls `begin`, `offer` for each round and `finish`, and after each of them `wait`.
 
     Attributes:
@@ -80,7 +80,7 @@ class Member:
     seal: Seal | None = None
     has_given_up: bool = False
     _is_loop_waiting: bool = False
-    _comparison: Comparison = field(default_factory=Comparison)
+    _comparison: RoundComparison = field(default_factory=RoundComparison)
     _checked: set[bytes] = field(default_factory=set)
     _evaluations: dict[bytes, Evaluation] = field(default_factory=dict)
     _private_before_absence: State = field(default_factory=dict)
@@ -91,14 +91,14 @@ class Member:
     # --- called for the loop ---------------------------------------------------------------------
 
     async def begin(self, steps: int, round_steps: int, optimizer: str, adds: bool) -> None:
-        """Look for the other members; the arguments are fields of `Note`."""
+        """Look for the other members; the arguments are fields of `RoundNote`."""
         config, stored = self.config, self.results.sealed
         settings = self.learner.settings.encoded
         model = self.links.blobs.hold(self.state.weights.writable().view(np.uint8))
         first, experiment = Beginning(0, 0, 0), self.links.rpc.experiments.own
         if self.state.age == 1:  # new weights have no age, and a higher one decides by itself
             first = beginning_of(self.learner.layout, self.state.weights.read())
-        own = Note(
+        own = RoundNote(
             node=self.me,
             name=printable(config.name),
             incarnation=self.links.rpc.incarnation,
@@ -129,11 +129,11 @@ class Member:
     ) -> None:
         """Give the loop's update of this round, encoded by `coding.encode`; None if it has none."""
         rounds, now = self._rounds, self.clock()
-        update = Update(bytes(32), 0, 0, 0.0, sets_pace=False)
+        update = RoundUpdate(bytes(32), 0, 0, 0.0, sets_pace=False)
         if data is not None:
             digest = self.links.blobs.hold(data)
             self._checked.add(digest)
-            update = Update(digest, data.size, steps, rates, not rounds.has_skipped)
+            update = RoundUpdate(digest, data.size, steps, rates, not rounds.has_skipped)
             self.progress.round_norm = coding.norm(self.learner.layout, data)
         rounds.state(offer=update)
         self.state.count_steps(steps, now - self.progress.last_cycle_at)
@@ -287,7 +287,7 @@ class Member:
         self._parts_at = min(self._parts_at, now + _PARTING_S)
         return self.links.is_delivered() or now >= self._parts_at
 
-    def _may_ask_for_seal(self, note: Note) -> bool:
+    def _may_ask_for_seal(self, note: RoundNote) -> bool:
         """A silent member may only stand still, but behind a host even its goodbye is not heard."""
         is_direct = note.node in self.peers.last_addresses
         return self._rounds.is_here(note) or (is_direct and not self.peers.has_exited(note.node))
@@ -395,7 +395,7 @@ class Member:
         self._private_before_absence = self.learner.state_without_moments()
         await self.results.keep(copy, self.provenance(), SHARED)
 
-    async def _leave_last_model(self, note: Note) -> None:
+    async def _leave_last_model(self, note: RoundNote) -> None:
         """Keep the last model under its id, since the earlier one of this note replaces it."""
         rounds, later_id = self._rounds, ""
         if rounds.own.is_final:
@@ -409,7 +409,7 @@ class Member:
             self.learner.restore(self._private_before_absence)  # they belong to those weights
         self._warn(wording.fallen_back(note, later_id))
 
-    async def _take(self, note: Note) -> None:
+    async def _take(self, note: RoundNote) -> None:
         rounds, position = self._rounds, note.position
         before = rounds.own
         if position.model != before.position.model:
@@ -441,7 +441,7 @@ class Member:
             config=self.config,
             learner=self.learner,
             signer=signer,
-            weighting=Rule.LOCKSTEP,
+            weighting=WeightingRule.LOCKSTEP,
         )
 
     async def _seal(self) -> None:

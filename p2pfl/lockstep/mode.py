@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire import Value
-from p2pfl.lockstep.member import Member
-from p2pfl.lockstep.relay import Relay
+from p2pfl.lockstep.member import LockstepMember
+from p2pfl.lockstep.relay import RoundRelay
 from p2pfl.models.keeper import Keeper
 from p2pfl.node.components import Components
 from p2pfl.node.mode import Routine
@@ -40,8 +40,8 @@ class LockstepMode:
     def __init__(self, node: Components, *, keeper: Keeper, spawn: Spawn) -> None:
         self._keeper = keeper
         self.trainer = node.progress
-        relay = Relay(node, spawn)
-        self.member = Member(
+        relay = RoundRelay(node, spawn)
+        self.member = LockstepMember(
             me=node.id,
             config=node.config,
             state=node.state,

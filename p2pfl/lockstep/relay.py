@@ -10,8 +10,8 @@ from p2pfl.node.exchange.responder import Handlers
 from p2pfl.runtime.work import Spawn
 
 
-class Relay:
-    """The `hooks.Service` that passes on the notes and updates of a lockstep's rounds."""
+class RoundRelay:
+    """The `hooks.ModeService` that passes on the notes and updates of a lockstep's rounds."""
 
     def __init__(self, node: Components, spawn: Spawn) -> None:
         self.links = RoundLinks(

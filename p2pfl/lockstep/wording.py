@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import Seal
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.lockstep.rules.notes import Note, Plan
+from p2pfl.lockstep.rules.notes import RoundNote, RoundPlan
 from p2pfl.lockstep.rules.rounds import Rounds
 from p2pfl.results.rules.wording import ending
 from p2pfl.support.text import printable
@@ -66,7 +66,7 @@ def absent(rounds: Rounds) -> str:
     )
 
 
-def fallen_back(note: Note, later_id: str) -> str:
+def fallen_back(note: RoundNote, later_id: str) -> str:
     """The warning that the result is an earlier model; the id is empty if no later one is kept."""
     text = (
         f"the result is the model of round {note.fallback_round} of {note.position.round}, the "
@@ -91,7 +91,7 @@ def outsiders(rounds: Rounds, peers: PeerTable) -> dict[str, str]:
     return {name: why for name, why in reasons.items() if why}
 
 
-def too_many(rounds: Rounds, unseated: Sequence[Note]) -> str:
+def too_many(rounds: Rounds, unseated: Sequence[RoundNote]) -> str:
     """The warning that more loops have come than a run has seats."""
     names = list_text(sorted(note.name for note in unseated))
     return (
@@ -100,7 +100,7 @@ def too_many(rounds: Rounds, unseated: Sequence[Note]) -> str:
     )
 
 
-def lopsided(plan: Plan) -> str:
+def lopsided(plan: RoundPlan) -> str:
     """The warning that the members' steps differ too much."""
     least, *_, most = sorted(plan.seats, key=lambda seat: seat.steps)
     return (
@@ -109,7 +109,7 @@ def lopsided(plan: Plan) -> str:
     )
 
 
-def repaired(before: Note, leader: Note) -> str:
+def repaired(before: RoundNote, leader: RoundNote) -> str:
     """The warning that a member has taken the model of another."""
     number = leader.position.round
     if not number:
@@ -126,11 +126,11 @@ def _names(rounds: Rounds, seats: Sequence[int]) -> str:
     return list_text([plan.seats[at].name for at in seats]) if plan and seats else ""
 
 
-def _round(own: Note) -> str:
+def _round(own: RoundNote) -> str:
     return f"round {own.position.round + 1} of {own.plan.rounds if own.plan else 0}"
 
 
-def _remark(rounds: Rounds, note: Note | None) -> str:
+def _remark(rounds: Rounds, note: RoundNote | None) -> str:
     if note is None or not rounds.is_here(note):
         return " (away)"
     if note.plan not in (None, rounds.own.plan):

@@ -18,7 +18,7 @@ from dataclasses import replace
 from p2pfl.core.events import CHANCE, FALL
 from p2pfl.core.results.node_state import Baseline
 from p2pfl.core.results.score import Score
-from p2pfl.node.members.record import Change
+from p2pfl.node.members.record import MemberChange
 from p2pfl.support.units import duration_text, list_text
 
 _WINDOW_S = 8.0
@@ -124,7 +124,7 @@ class ScoreWatch:
         score: Score,
         chance: float | None,
         age: int,
-        changes: Iterable[Change],
+        changes: Iterable[MemberChange],
         now: float,
         narrow: float | None = None,
         r2: float | None = None,
@@ -160,7 +160,7 @@ class ScoreWatch:
             self._judge_chance(level, chance, age, changes, now)
 
     def _judge_fall(
-        self, score: Score, level: float, margin: float, changes: Iterable[Change], now: float
+        self, score: Score, level: float, margin: float, changes: Iterable[MemberChange], now: float
     ) -> None:
         narrow = statistics.median(figure for _, _, figure in self._window)
         self._narrow_peak = max(self._narrow_peak, narrow)
@@ -185,7 +185,7 @@ class ScoreWatch:
             self.warnings[FALL] = f"{what}; {who}; {advice}"
 
     def _judge_chance(
-        self, level: float, chance: float, age: int, changes: Iterable[Change], now: float
+        self, level: float, chance: float, age: int, changes: Iterable[MemberChange], now: float
     ) -> None:
         if level > chance + _CHANCE_MARGIN * (1 - chance):
             self._at_chance_since = None
@@ -235,7 +235,7 @@ def least_fall(peak: Score, variance: float = 0.0) -> float:
     return max(_FALL_LOSS_SHARE * abs(figure_of(peak)), least, noise_of(peak))
 
 
-def _suspects(changes: Iterable[Change], good_at: float, bad_at: float, now: float) -> str:
+def _suspects(changes: Iterable[MemberChange], good_at: float, bad_at: float, now: float) -> str:
     """Name who joined or left while the score went from good to bad, or else last before that."""
     before = [change for change in changes if good_at - _BEFORE_S <= change.at <= bad_at]
     if not before:

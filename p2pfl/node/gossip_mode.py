@@ -18,7 +18,7 @@ from p2pfl.ports import Checkpoint
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
-    from p2pfl.node.hooks import Absence, Service
+    from p2pfl.node.hooks import Absence, ModeService
     from p2pfl.node.mode import ModeInputs, Routine
 
 
@@ -66,7 +66,7 @@ class GossipMode:
         """See `Mode`."""
         return self._node.state.rule.names
 
-    def attach(self, name: str, service: Service) -> None:
+    def attach(self, name: str, service: ModeService) -> None:
         """Have a service run beside the training, in a task of this name."""
         self.capabilities |= service.capabilities
         self.handlers = {**self.handlers, **service.handlers}

@@ -20,7 +20,7 @@ from p2pfl.node.result import Result
 from p2pfl.ports import Checkpoint
 
 
-class Service(Protocol):
+class ModeService(Protocol):
     """A protocol that runs beside the gossip.
 
     Attributes:
@@ -35,7 +35,7 @@ class Service(Protocol):
         """Work until cancelled."""
 
 
-class Run(Service, Protocol):
+class Run(ModeService, Protocol):
     """Gives the gossip of some sites a beginning and an end."""
 
     @property

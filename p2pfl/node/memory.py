@@ -32,7 +32,7 @@ _SAVINGS = _NO_KEPT_MODELS, _NO_CORRECTION, _NO_MOMENTUM = (
 )
 
 
-class Held(NamedTuple):
+class MemoryItem(NamedTuple):
     """One item of a node's memory.
 
     Attributes:
@@ -46,53 +46,57 @@ class Held(NamedTuple):
     freed_by: str = ""
 
 
-def holdings(config: DeviceConfig, learner: Learner, *, has_files: bool) -> Iterator[Held]:
+def holdings(config: DeviceConfig, learner: Learner, *, has_files: bool) -> Iterator[MemoryItem]:
     """List what a node needs beyond its learner's model and data, with scratch files or without."""
     size = max(learner.layout.size, 1)
     is_robust = config.fault_model == "byzantine"
     part = 1 if is_robust else min(PART_VALUES / size, 1)
-    yield Held("the weights x", 1, "always")
+    yield MemoryItem("the weights x", 1, "always")
     training = learner.training_bytes / (4 * size) or float(learner.lends_model)
-    yield Held("gradients and moments", training, "from the first step")
-    yield Held("requests and replies", _PARTS_IN_FLIGHT * part, "an exchange")
+    yield MemoryItem("gradients and moments", training, "from the first step")
+    yield MemoryItem("requests and replies", _PARTS_IN_FLIGHT * part, "an exchange")
     if learner.is_loop and config.stop.members:
-        yield Held("all members' updates", 2 * config.stop.members / 7, "two rounds")
-        yield Held("the model to fall back on", 1, "while a member is absent")
+        yield MemoryItem("all members' updates", 2 * config.stop.members / 7, "two rounds")
+        yield MemoryItem("the model to fall back on", 1, "while a member is absent")
         return
     if learner.plan is not None:
-        yield Held("the weights that train, and their delta", 2, "always")
-        yield Held("the latest updates", 0.5, "from the first update")
+        yield MemoryItem("the weights that train, and their delta", 2, "always")
+        yield MemoryItem("the latest updates", 0.5, "from the first update")
         return
-    yield Held("the swarm's mean", 1, "from the first flow")
+    yield MemoryItem("the swarm's mean", 1, "from the first flow")
     if is_robust and config.robust.rule != "clip":
-        yield Held("peers' models, and their stack", 2 * config.robust.window - 1, "a cycle")
+        yield MemoryItem("peers' models, and their stack", 2 * config.robust.window - 1, "a cycle")
     if learner.has_data:
         yield from _of_training(config, learner)
     if learner.has_data and config.kept_models_bytes != 0 and not has_files:
         freed_by = "" if config.stop.members else _NO_KEPT_MODELS
-        yield Held("the shared, best and sealed models", 3, "until the next", freed_by)
+        yield MemoryItem("the shared, best and sealed models", 3, "until the next", freed_by)
 
 
-def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[Held]:
+def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[MemoryItem]:
     learns = config.momentum > 0 or config.corrects_drift
     width = 0.5 if learner.is_lean else 1
     # only on the CPU does a task's delta replace gradients, and is a loop's read from its model
     can_share = learner.lends_model if learner.is_loop else learner.training_bytes > 0
     is_in_place = learner.is_lean and can_share
     if not is_in_place:
-        yield Held("the delta", 1, "until it is added; in a loop, always")
+        yield MemoryItem("the delta", 1, "until it is added; in a loop, always")
     if is_in_place or (learner.is_lean and not learner.is_loop):
-        yield Held("the base, from which steps start", 1, "always")
-        yield Held("flows that it has taken in", learns * width, "until the update", _NO_MOMENTUM)
+        yield MemoryItem("the base, from which steps start", 1, "always")
+        yield MemoryItem(
+            "flows that it has taken in", learns * width, "until the update", _NO_MOMENTUM
+        )
     else:
-        yield Held("the start of the steps", 1, "always")
-        yield Held("the base", learns, "from the first mix", _NO_MOMENTUM)
+        yield MemoryItem("the start of the steps", 1, "always")
+        yield MemoryItem("the base", learns, "from the first mix", _NO_MOMENTUM)
     if learner.is_loop:  # without it, the estimate is 8 % too low in benchmarks/memory.py
-        yield Held("freed blocks that the allocator keeps", 0.5, "from the first flow")
+        yield MemoryItem("freed blocks that the allocator keeps", 0.5, "from the first flow")
     if config.momentum:
-        yield Held("momentum", width, "from the first mix", _NO_MOMENTUM)
+        yield MemoryItem("momentum", width, "from the first mix", _NO_MOMENTUM)
     if config.corrects_drift:
-        yield Held("the drift correction", width, "from about the fourth cycle", _NO_CORRECTION)
+        yield MemoryItem(
+            "the drift correction", width, "from about the fourth cycle", _NO_CORRECTION
+        )
 
 
 def needed_bytes(config: DeviceConfig, learner: Learner, *, has_files: bool) -> int:

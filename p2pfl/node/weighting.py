@@ -7,7 +7,7 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from p2pfl.core.exchange.shares import POWERS, Rule, Stake, intended_shares
+from p2pfl.core.exchange.shares import POWERS, Stake, WeightingRule, intended_shares
 from p2pfl.core.wire.messages import Body, Packet
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
@@ -50,16 +50,18 @@ def warnings(node: Components) -> Iterator[str]:
     if not node.mode.takes_exchanges:
         return
     masses = node.masses
-    if masses.rules.own is Rule.ROWS and masses.now.dissenters:
+    if masses.rules.own is WeightingRule.ROWS and masses.now.dissenters:
         yield (
             f'train.weighting = "rows" does not hold beside {names(node, masses.now.dissenters)}, '
             'so "linear" is used; every member needs "rows", without privacy, robust mode or '
             "lockstep"
         )
-    if masses.rule is not Rule.ROWS:
+    if masses.rule is not WeightingRule.ROWS:
         return
-    if masses.rules.own is Rule.ROOT:
-        askers = [peer for peer, rule in masses.rules.of_members().items() if rule is Rule.ROWS]
+    if masses.rules.own is WeightingRule.ROOT:
+        askers = [
+            peer for peer, rule in masses.rules.of_members().items() if rule is WeightingRule.ROWS
+        ]
         yield (
             f'members count by their rows, since train.weighting is "rows" at '
             f"{names(node, askers)}; set it here too, or remove it there"
@@ -84,19 +86,18 @@ def describe(node: Components) -> tuple[dict[str, Any] | None, dict[str, float]]
     rule = next(iter(rules)).value if len(rules) == 1 else "mixed"
     uncounted = [member for member, one in stakes.items() if not one.rows]
     if not shares:
-        silent = (member for member, one in stakes.items() if one.rule is Rule.UNKNOWN)
+        silent = (member for member, one in stakes.items() if one.rule is WeightingRule.UNKNOWN)
         text = f"shares are not known: no rule is stated by {names(node, silent)}"
     elif rules <= POWERS.keys() and len(uncounted) < len(stakes):
-        text = (
-            f"members count by {'their rows' if Rule.ROWS in rules else 'the root of their rows'}"
-        )
+        by = "their rows" if WeightingRule.ROWS in rules else "the root of their rows"
+        text = f"members count by {by}"
         if uncounted:
             text += f"; without a count, and so taken as average: {names(node, uncounted)}"
     elif len(set(shares.values())) == 1:
         text = "members count equally"
     else:
         text = "members count equally, but those with few rows shorten their updates"
-    if shares and rules & {Rule.LINEAR} and node.masses.now.dissenters:
+    if shares and rules & {WeightingRule.LINEAR} and node.masses.now.dissenters:
         text += f", to suit {names(node, node.masses.now.dissenters)}"
     if slower := node.speeds.waits_for():
         text += f"; {printable(node.config.name)} waits for {names(node, slower)}"
@@ -115,9 +116,9 @@ def _stakes(node: Components) -> dict[str, Stake]:
     if node.learner.has_data and not node.learner.awaits_data:
         rows[node.id] = node.learner.samples if node.config.tells_samples else 0
     if not node.mode.takes_exchanges:
-        return dict.fromkeys(rows, Stake(Rule.LOCKSTEP, 0))
+        return dict.fromkeys(rows, Stake(WeightingRule.LOCKSTEP, 0))
     asked = masses.rules.of_members() | {node.id: masses.rules.own}
-    common = masses.rule if masses.are_in_force else Rule.LINEAR
+    common = masses.rule if masses.are_in_force else WeightingRule.LINEAR
     return {
         member: Stake(common if asked[member] in POWERS else asked[member], count)
         for member, count in rows.items()

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from p2pfl.core.exchange.shares import Rule, Stake, intended_shares
+from p2pfl.core.exchange.shares import Stake, WeightingRule, intended_shares
 from p2pfl.core.results.seal import WEIGHTING
 from p2pfl.report.notation import names
 from p2pfl.report.sites import Missing, Site
 
-_ALIKE = {Rule.EQUAL, Rule.FULL, Rule.LOCKSTEP}
+_ALIKE = {WeightingRule.EQUAL, WeightingRule.FULL, WeightingRule.LOCKSTEP}
 
 
 @dataclass(frozen=True)
@@ -31,7 +31,7 @@ def weighting_of(sites: Sequence[Site], missing: Sequence[Missing]) -> Weighting
     silent = [site.name for site in missing if site.has_trained]
     if len(stakes) + len(silent) < 2:
         return None
-    silent += [name for name, one in stakes.items() if one.rule is Rule.UNKNOWN]
+    silent += [name for name, one in stakes.items() if one.rule is WeightingRule.UNKNOWN]
     if silent:
         return Weighting(f"This is not known, since no statement on it comes from {names(silent)}.")
     rules, shares = {one.rule for one in stakes.values()}, intended_shares(stakes)
@@ -40,14 +40,14 @@ def weighting_of(sites: Sequence[Site], missing: Sequence[Missing]) -> Weighting
     if rules <= _ALIKE:
         return Weighting("All sites counted equally, whatever their number of records.", shares)
     text = "The sites counted equally, except that one with few records counted less."
-    if Rule.ROWS in rules:
+    if WeightingRule.ROWS in rules:
         text = "Each site counted by its number of training records."
-    elif Rule.ROOT in rules:
+    elif WeightingRule.ROOT in rules:
         text = (
             "Each site counted by the square root of its number of training records, so that a "
             "large site does not drown out the small ones."
         )
-    counted = [site for site in sites if stakes[site.name].rule is not Rule.EQUAL]
+    counted = [site for site in sites if stakes[site.name].rule is not WeightingRule.EQUAL]
     if withheld := [site.name for site in counted if not site.shares_statistics]:
         why = f"the number of records at {names(withheld)} is withheld"
         return Weighting(f"{text} The shares are not given, since {why}.")
@@ -56,5 +56,5 @@ def weighting_of(sites: Sequence[Site], missing: Sequence[Missing]) -> Weighting
 
 def _stake(site: Site) -> Stake:
     is_guarded = site.is_private or site.facts.get("fault_model") == "byzantine"
-    rule = Rule.EQUAL if is_guarded else Rule(site.facts.get(WEIGHTING, ""))
-    return Stake(rule, 0 if rule is Rule.EQUAL else site.rows)
+    rule = WeightingRule.EQUAL if is_guarded else WeightingRule(site.facts.get(WEIGHTING, ""))
+    return Stake(rule, 0 if rule is WeightingRule.EQUAL else site.rows)

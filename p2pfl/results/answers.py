@@ -19,7 +19,7 @@ import numpy as np
 
 import p2pfl
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange.shares import Rule
+from p2pfl.core.exchange.shares import WeightingRule
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.seal import (
     BEGAN,
@@ -47,7 +47,7 @@ _DRAFTS_MAX = 6
 _UNSCORED = Examination(Evaluation(math.nan, None, 0))
 
 
-class Draft(NamedTuple):
+class SealDraft(NamedTuple):
     """The model to propose next; the fields are those of `Proposal`, with the base as weights."""
 
     base: Vector
@@ -64,7 +64,7 @@ class Answers:
     config: NodeConfig
     learner: Learner
     signer: Signer | None
-    weighting: Rule = Rule.UNKNOWN
+    weighting: WeightingRule = WeightingRule.UNKNOWN
     _factor: float = field(default=1.0, init=False)
 
     @property
@@ -85,7 +85,7 @@ class Answers:
         can_shift = self.learner.examiner is not None and self.config.fault_model == "crash"
         return _DRAFTS_MAX if can_shift and all(site.rows for site in sites) else 0
 
-    def next_draft(self, draft: Proposal, base: Vector, tallies: Sequence[bytes]) -> Draft:
+    def next_draft(self, draft: Proposal, base: Vector, tallies: Sequence[bytes]) -> SealDraft:
         """Adjust this node's own draft, whose base has these weights, by the tallies of all sites.
 
         A factor changes most of the weights, so its result is a new base that the others fetch.
@@ -100,11 +100,13 @@ class Answers:
             weights = shifted(base, draft.shift_at, draft.shift)
             if (scaled := examiner.scale(weights, tallies, self._factor)) is not None:
                 self._factor *= scaled[1]
-                return Draft(scaled[0], 0, b"", draft.drafts - 1)
+                return SealDraft(scaled[0], 0, b"", draft.drafts - 1)
         at, shift = examiner.shift(tallies)
         if draft.shift:
             shift += np.frombuffer(draft.shift, "<f4")
-        return Draft(base, at, shift.astype("<f4").tobytes(), draft.drafts - 1 if is_first else 0)
+        return SealDraft(
+            base, at, shift.astype("<f4").tobytes(), draft.drafts - 1 if is_first else 0
+        )
 
     def answer(
         self, proposal: Proposal, weights: Vector, facts: Sequence[Fact] = ()

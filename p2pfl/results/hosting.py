@@ -16,7 +16,7 @@ from p2pfl.core.results.seal import Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.results.rules.ends import ENDS, Ends
-from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.ledger import StatementLedger
 
 _ABANDONED_S = 20.0
 """Sites are away for less while they change to a new spec."""
@@ -33,7 +33,7 @@ class Hosting:
         is_vacating: the host is to be replaced by one without a model.
     """
 
-    ledger: Ledger
+    ledger: StatementLedger
     peers: PeerTable
     documents: DocumentStore
     callers: Callable[[], Collection[str]]

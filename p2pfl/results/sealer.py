@@ -34,7 +34,7 @@ from p2pfl.results.averaging import Average, Averaging
 from p2pfl.results.copies import Copies
 from p2pfl.results.departure import Departure
 from p2pfl.results.rules.ends import ENDS, Ends
-from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.ledger import StatementLedger
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import Planned, Sealing, Situation, Terms
@@ -143,7 +143,7 @@ class Sealer:
             members=config.stop.members or 0,
             result=result,
         )
-        ledger = Ledger(
+        ledger = StatementLedger(
             me=self.me,
             swarm=config.swarm,
             is_member=lambda peer: self.peers.is_member(peer) and not self.differs(peer),

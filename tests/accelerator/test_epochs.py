@@ -8,7 +8,7 @@ from torch import nn
 from p2pfl.epochs.rules.local.author import Author
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.common import CommonModel
-from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.learning.pytorch import mirror
 from p2pfl.learning.pytorch.bus import free_bytes
 from tests.accelerator.gpu import IS_REAL, NAME
@@ -32,7 +32,7 @@ def test_the_passes_give_what_those_of_the_host_do(place, dtype, device, monkeyp
         one.to(place, dtype) for one in (torch.randn(70), torch.randn(40, 64), torch.randn(9))
     ]
     tensors[1] = tensors[1].T
-    matrix, rng, z = Matrix(70, 64, 40), np.random.default_rng(0), values(tensors)
+    matrix, rng, z = MatrixPlace(70, 64, 40), np.random.default_rng(0), values(tensors)
     common, spans = CommonModel(z.copy()), [slice(3, 1500), slice(2000, z.size)]
     both = mirror.Mirrored(tensors, None), Pieces([z])
     probes = {matrix: rng.integers(-9, 9, (3, 40), np.int8)}

@@ -14,7 +14,7 @@ import pytest
 from p2pfl.build.options import config_from_options
 from p2pfl.core.results.seal import Receipt
 from p2pfl.core.wire.messages import Body, Packet
-from p2pfl.lockstep.rules.notes import Note
+from p2pfl.lockstep.rules.notes import RoundNote
 from p2pfl.node.status import FIELDS
 from p2pfl.products.study.approval import write_node_files
 from p2pfl.products.tables.analytics.findings import Findings
@@ -121,7 +121,7 @@ def test_all_that_a_node_sends_has_its_words_also_on_the_screen(tmp_path, packet
 
 
 def test_so_has_every_field_that_those_runs_leave_empty():
-    kinds = Packet, Statement, Receipt, Note, *get_args(Body)
+    kinds = Packet, Statement, Receipt, RoundNote, *get_args(Body)
     declared = {f"{kind.__name__}.{one.name}" for kind in kinds for one in fields(kind)}
     declared |= {f"status.{key}" for key in FIELDS}
     declared |= {

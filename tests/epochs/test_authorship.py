@@ -7,11 +7,11 @@ import pytest
 
 from p2pfl.core.trust import revocation_bytes
 from p2pfl.core.wire.messages import Revocation
-from p2pfl.epochs.members.member import Member
-from p2pfl.epochs.rules.model.notes import Answer, Note, Score
+from p2pfl.epochs.members.member import EpochsMember
+from p2pfl.epochs.rules.model.notes import CallAnswer, GivenScore, Note
 from p2pfl.epochs.rules.model.records import pack
 from p2pfl.epochs.rules.model.update import encode, unpack_update
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.sim.host import SimSigner
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.meetings import Meeter, mean_of
@@ -46,7 +46,7 @@ def forged_seat(gossip, message, victim):
 
 def forge(monkeypatch, loops, forger, forgery):
     """Have a node forge records of b in three of its messages to a."""
-    honest, sent = Gossip.message_for, []
+    honest, sent = UpdateSpreader.message_for, []
 
     def message_for(gossip, peer, *arguments, **options):
         message = honest(gossip, peer, *arguments, **options)
@@ -55,7 +55,7 @@ def forge(monkeypatch, loops, forger, forgery):
             sent.append(message := forgery(gossip, message, id_of(loops, "b")[:8]))
         return message
 
-    monkeypatch.setattr(Gossip, "message_for", message_for)
+    monkeypatch.setattr(UpdateSpreader, "message_for", message_for)
 
 
 @pytest.mark.slow
@@ -79,13 +79,13 @@ def test_a_forgery_changes_nothing_and_counts_against_its_sender(monkeypatch, fo
 def test_a_member_cannot_answer_a_meeting_with_another_members_score(monkeypatch):
     def publish_note(member, note):
         if member.seat.name == "c" and (own := note.proposal) and own.part.scores and not forged:
-            part = own.part._replace(scores=(Score(None, 1e6),))
+            part = own.part._replace(scores=(GivenScore(None, 1e6),))
             forged.extend(part._replace(member=key) for key in own.members)
-            note = Note(answer=Answer(own.call, tuple(forged), was_away=False, has_ended=False))
+            note = Note(answer=CallAnswer(own.call, tuple(forged), was_away=False, has_ended=False))
         honest(member, note)
 
-    honest, forged, loops = Member.publish_note, [], Loops(signs=True)
-    monkeypatch.setattr(Member, "publish_note", publish_note)
+    honest, forged, loops = EpochsMember.publish_note, [], Loops(signs=True)
+    monkeypatch.setattr(EpochsMember, "publish_note", publish_note)
     a, b, c = (Meeter(name, count=2) for name in "abc")
     loops.world.loop.call_at(3, loops.world.kill, loops.host("c"))
     play(loops, a, b, c)

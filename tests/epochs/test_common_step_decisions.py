@@ -8,7 +8,7 @@ import pytest
 
 from p2pfl.config.sections import TrainConfig
 from p2pfl.epochs.rules.model.common import Move
-from p2pfl.epochs.rules.model.products import Matrix, Product
+from p2pfl.epochs.rules.model.products import MatrixPlace, Product
 from p2pfl.epochs.rules.plan.progress import Trained
 from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.training.common_steps import CommonSteps
@@ -81,7 +81,7 @@ def test_privacy_or_any_members_key_keeps_them_with_thin_updates(why):
 
 def test_the_norm_of_an_update_has_its_products():
     left, right = np.int8([[1, 2], [100, -4]]), np.int8([[5, 6, 7], [1, 0, 100]])
-    product = Product(Matrix(1, 2, 3), left, np.float32([0.5, 2]), right)
+    product = Product(MatrixPlace(1, 2, 3), left, np.float32([0.5, 2]), right)
     product.add_to(dense := np.zeros(6, np.float32))
     move = Move(np.array([0]), np.float32([3000]), (product,))
     assert move.squared_norm == pytest.approx(3000**2 + np.square(dense).sum())

@@ -5,7 +5,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from p2pfl.epochs.rules.model.replica import Replica
+from p2pfl.epochs.rules.model.replica import CommonReplica
 from tests.loop.epochs import Script, play
 from tests.loop.programs import Loops
 from tests.tiers import extended_case
@@ -16,7 +16,7 @@ from tests.tiers import extended_case
     ("value", "flaw"), [(np.nan, "is not finite"), extended_case(1e6, "times as large")]
 )
 def test_a_corrupt_snapshot_is_refused_and_its_giver_is_named(monkeypatch, caplog, value, flaw):
-    loops, freezing = Loops(), Replica.freezing
+    loops, freezing = Loops(), CommonReplica.freezing
     a, b = (Script(name, 50, wait_for=2, options={"wait_minutes": 0.1}) for name in "ab")
 
     async def sleeps_past_the_log():
@@ -29,7 +29,7 @@ def test_a_corrupt_snapshot_is_refused_and_its_giver_is_named(monkeypatch, caplo
                 snapshot.weights = np.full_like(room, value)
             return snapshot
 
-        monkeypatch.setattr(Replica, "freezing", corrupting)
+        monkeypatch.setattr(CommonReplica, "freezing", corrupting)
         loops.world.pause(loops.host("b"))
         await asyncio.sleep(3)
         loops.world.resume(loops.host("b"))

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from p2pfl.epochs.rules.model.update import unpack_update
-from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.phases import MemberPhase
 from p2pfl.errors import RunError
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import NAMES, Script, have_one_result, play
@@ -50,7 +50,7 @@ def test_a_member_that_has_failed_takes_no_updates_although_its_node_still_runs(
         loops.host("b").node.incompatible.is_superseded = True
         for _ in range(2):
             sleep(0.5)
-            assert run.course.phase is Phase.FAILED
+            assert run.course.phase is MemberPhase.FAILED
             received.append(run.handoff.received)
 
     def fails():
@@ -89,7 +89,7 @@ def test_the_wait_for_two_members_begins_anew_when_one_of_them_has_trained(loops
         await loops.run("b", partial(fail_after_an_epoch, "b", **terms))
         course = run_of(loops, "a").course
         await asyncio.sleep(wait_s - 1)
-        assert course.phase is Phase.PAUSED
+        assert course.phase is MemberPhase.PAUSED
         await asyncio.sleep(2)
         assert course.has_given_up
 
@@ -117,7 +117,7 @@ def test_sealing_waits_for_the_updates_that_an_absent_member_has_left_with_a_nei
                 lambda: sum(one.has_stopped for one in run.progress.work.values()) == 2, 10
             )
             await asyncio.sleep(0.5)
-            assert run.course.phase is Phase.CLOSING
+            assert run.course.phase is MemberPhase.CLOSING
 
     for name in "abc":
         loops.host(name, 0.1)

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from p2pfl.core.results.seal import MISSED
-from p2pfl.epochs.rules.model.update import Entry
+from p2pfl.epochs.rules.model.update import LogEntry
 from p2pfl.epochs.rules.plan.progress import DONE, Work
 from p2pfl.epochs.rules.plan.seats import Seat
 from p2pfl.epochs.rules.plan.shortfall import missed_after
@@ -102,14 +102,14 @@ def test_the_absence_of_a_member_that_outruns_its_small_plan_counts():
 
 @pytest.mark.parametrize(("heard", "reached", "missed"), [(30, 54, 14), (10, 28, 0)])
 def test_a_pause_beside_a_large_update_counts_but_late_news_do_not(heard, reached, missed):
-    last = Entry("a", 0, 1, batches=30, reached=heard * DONE // 100)
+    last = LogEntry("a", 0, 1, batches=30, reached=heard * DONE // 100)
     work = Work(Seat("a", 1, "", "a", 1, 100), batches=10, reached=reached * DONE // 100)
     assert round(100 * missed_after(last, work, 40) / DONE) == missed
 
 
 @pytest.mark.parametrize(("excused_until", "missed"), [(0, 40), (60, 0), (30, 30)])
 def test_late_news_after_a_wait_for_a_straggler_are_no_absence(excused_until, missed):
-    last = Entry("a", 0, 1, batches=30, reached=20 * DONE // 100)
+    last = LogEntry("a", 0, 1, batches=30, reached=20 * DONE // 100)
     work = Work(Seat("a", 1, "", "a", 1, 100), batches=10, reached=70 * DONE // 100)
     found = missed_after(last, work, 40, excused_until * DONE // 100)
     assert round(100 * found / DONE) == missed

@@ -5,7 +5,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.errors import RunError
 from p2pfl.sim.threads import sleep
 from tests.loop.digits import SIZE, Digits, loss_of
@@ -248,7 +248,7 @@ def test_a_member_whose_line_loses_all_updates_ends_nothing(direction, caplog):
 def test_if_updates_are_offered_and_never_come_the_larger_side_goes_on(is_sender, monkeypatch):
     loops, _, _, host = world_of("abc")
     a, b, c = (Digits(name, 3, options=IMPATIENT) for name in "abc")
-    loaded = Gossip._with_lacking
+    loaded = UpdateSpreader._with_lacking
 
     def emptied(self, message, peer, *rest):
         is_of_c = (self._me if is_sender else peer) == host.disk.node
@@ -259,7 +259,7 @@ def test_if_updates_are_offered_and_never_come_the_larger_side_goes_on(is_sender
         with nullcontext() if is_sender else pytest.raises(RunError, match="got no further for 12"):
             await loops.run("c", c)
 
-    monkeypatch.setattr(Gossip, "_with_lacking", emptied)
+    monkeypatch.setattr(UpdateSpreader, "_with_lacking", emptied)
     assert play(loops, a, b, meanwhile=troubled) < 100
     assert have_one_result(a, b, is_partial=True)
     assert a.epochs == list(range(8))

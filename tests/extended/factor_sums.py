@@ -11,9 +11,9 @@ from p2pfl.epochs.rules.local.author import Author
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.coding import unpack_products
 from p2pfl.epochs.rules.model.common import NO_MOVE, CommonModel
-from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.products import MatrixPlace
 
-MATRIX, SIZE = Matrix(0, 300, 256), 300 * 256
+MATRIX, SIZE = MatrixPlace(0, 300, 256), 300 * 256
 
 
 def main(folder, name):

@@ -19,7 +19,7 @@ from p2pfl.cli.inspect import format_status
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import CODECS, LOW_RANK, LOW_RANK_FLOW, Encoded, encode
 from p2pfl.core.exchange.mixing import finish
-from p2pfl.core.links.links import Basis, Choice
+from p2pfl.core.links.links import Basis, ExchangeChoice
 from p2pfl.core.membership.directory import Directory
 from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.parameters import Entry, Layout
@@ -293,7 +293,7 @@ class _Replies:
         return reply
 
 
-async def _initiate(fault_model: str, replies: _Replies, choice: Choice | None) -> None:
+async def _initiate(fault_model: str, replies: _Replies, choice: ExchangeChoice | None) -> None:
     """A node's requests in brief: hello, exchanges, outcome queries and a pull."""
     node = _node(fault_model, replies, asyncio.get_running_loop().time)
     initiator, peering = node.initiator, node.peering
@@ -315,7 +315,7 @@ async def _initiate(fault_model: str, replies: _Replies, choice: Choice | None) 
 
 
 def _answered(data: bytes, _: Path) -> None:
-    low_rank = Choice(LOW_RANK, 1.0, Basis.RATE_LIMIT, 0.1)
+    low_rank = ExchangeChoice(LOW_RANK, 1.0, Basis.RATE_LIMIT, 0.1)
     for fault_model, choice in (("crash", None), ("crash", low_rank), ("byzantine", None)):
         # virtual time: nobody really waits, and to wait for ever is an error
         run(_initiate(fault_model, _Replies(data), choice))

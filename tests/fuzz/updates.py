@@ -9,10 +9,10 @@ import numpy as np
 from p2pfl.epochs.rules.local.author import Author
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.coding import pack_moments
-from p2pfl.epochs.rules.model.products import Matrix
-from p2pfl.epochs.rules.model.replica import Replica
+from p2pfl.epochs.rules.model.products import MatrixPlace
+from p2pfl.epochs.rules.model.replica import CommonReplica
 from p2pfl.epochs.rules.model.snapshot import History
-from p2pfl.epochs.rules.model.update import Entry, pack_update
+from p2pfl.epochs.rules.model.update import LogEntry, pack_update
 from p2pfl.errors import WireError
 from tests.fuzz.feeding import Target
 
@@ -20,7 +20,7 @@ _SIZE = 3000
 
 
 def _update(data: bytes, _: Path) -> None:
-    replica = Replica(History(b"origin", 0, 0, ()), np.ones(_SIZE, np.float32))
+    replica = CommonReplica(History(b"origin", 0, 0, ()), np.ones(_SIZE, np.float32))
     try:
         replica.receive(data)
     except WireError:
@@ -34,10 +34,10 @@ def _update(data: bytes, _: Path) -> None:
 def _updates() -> list[bytes]:
     rng = np.random.default_rng(0)
     z = rng.standard_normal(_SIZE, np.float32) / 100
-    author = Author(rng, [Matrix(10, 32, 40), Matrix(1400, 48, 32)])
+    author = Author(rng, [MatrixPlace(10, 32, 40), MatrixPlace(1400, 48, 32)])
     content, _ = author.take(Pieces([z]), np.zeros_like(z), 250, 0.5)
     content = content._replace(moments=pack_moments(bytes(range(40))), statistics=bytes(8))
-    return [pack_update(Entry("000000aa", 1, 1), content)]
+    return [pack_update(LogEntry("000000aa", 1, 1), content)]
 
 
 UPDATES = {"update": Target(_update, _updates, (WireError,))}

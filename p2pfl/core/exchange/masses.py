@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from p2pfl.config import NodeConfig
-from p2pfl.core.exchange.shares import POWERS, Rule, configured_rule
+from p2pfl.core.exchange.shares import POWERS, WeightingRule, configured_rule
 from p2pfl.core.exchange.stated_rules import StatedRules
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.capabilities import Capability
@@ -73,7 +73,7 @@ class MassTable:
     def __init__(self, config: NodeConfig, peers: PeerTable, samples: Callable[[], int]) -> None:
         self.rules = StatedRules(configured_rule(config), peers, config.limits.max_peers)
         self._rule = self.rules.own
-        asked = Capability.MASS_BY_ROWS.value if self._rule is Rule.ROWS else 0
+        asked = Capability.MASS_BY_ROWS.value if self._rule is WeightingRule.ROWS else 0
         self.capabilities = Capability.MASSES.value | asked if config.uses_masses else 0
         self._peers = peers
         self._samples = samples
@@ -97,9 +97,9 @@ class MassTable:
         return bool(self.capabilities) and not self.now.dissenters
 
     @property
-    def rule(self) -> Rule:
+    def rule(self) -> WeightingRule:
         """The rule in force at this node."""
-        return Rule.LINEAR if self.now.dissenters else self._rule
+        return WeightingRule.LINEAR if self.now.dissenters else self._rule
 
     def ratio(self, peer: str) -> float:
         """Return the `Flow.mass_ratio` with which to answer a peer."""
@@ -110,7 +110,7 @@ class MassTable:
 
     def _weigh(self, rows: Mapping[str, int]) -> Masses:
         asked = self.rules.of_members()
-        self._rule = Rule.ROWS if Rule.ROWS in asked.values() else self.rules.own
+        self._rule = WeightingRule.ROWS if WeightingRule.ROWS in asked.values() else self.rules.own
         if dissenters := [member for member, rule in asked.items() if rule not in POWERS]:
             return Masses(dissenters=tuple(dissenters))
         counts = [count for count in (self._rows, *rows.values()) if count]

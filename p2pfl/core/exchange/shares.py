@@ -13,7 +13,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.update.sample_weighting import RULES, share_of_ratio
 
 
-class Rule(StrEnum):
+class WeightingRule(StrEnum):
     """How a member is weighted; the values are stated in packets and in receipts."""
 
     ROOT = "root"
@@ -31,27 +31,27 @@ class Rule(StrEnum):
     """It has not stated its rule yet, or one of a later release."""
 
     @classmethod
-    def _missing_(cls, value: object) -> Rule:
+    def _missing_(cls, value: object) -> WeightingRule:
         return cls.UNKNOWN
 
 
-POWERS = {Rule.ROOT: 0.5, Rule.ROWS: 1.0}
+POWERS = {WeightingRule.ROOT: 0.5, WeightingRule.ROWS: 1.0}
 """For the rules that use masses, the power of its rows that a member's mass is."""
 
 
 class Stake(NamedTuple):
     """The rule in force at a member, and the rows that it tells peers; 0 if it tells none."""
 
-    rule: Rule
+    rule: WeightingRule
     rows: int
 
 
-def configured_rule(config: NodeConfig) -> Rule:
+def configured_rule(config: NodeConfig) -> WeightingRule:
     """Return the rule that a gossiping node asks for."""
     if config.uses_masses:
-        return Rule.ROWS if config.weighting == "rows" else Rule.ROOT
+        return WeightingRule.ROWS if config.weighting == "rows" else WeightingRule.ROOT
     is_full = config.weighting == "equal" and config.tells_samples
-    return Rule.FULL if is_full else Rule(config.weighting)
+    return WeightingRule.FULL if is_full else WeightingRule(config.weighting)
 
 
 def intended_shares(stakes: Mapping[str, Stake]) -> dict[str, float]:
@@ -68,7 +68,9 @@ def intended_shares(stakes: Mapping[str, Stake]) -> dict[str, float]:
     else:
         mean = sum(counts) / len(counts)
         for member, (rule, rows) in stakes.items():
-            if rule is Rule.UNKNOWN and 0 < rows < mean:  # from the mean on, all rules agree
+            if (
+                rule is WeightingRule.UNKNOWN and 0 < rows < mean
+            ):  # from the mean on, all rules agree
                 return {}
             weights[member] = share_of_ratio(rule, rows / mean) if rows and rule in RULES else 1.0
     total = sum(weights.values())

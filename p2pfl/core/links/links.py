@@ -39,7 +39,7 @@ _MEDIAN_KEPT = 32
 
 
 class Basis(Enum):
-    """What decided a `Choice`."""
+    """What decided a `ExchangeChoice`."""
 
     CONFIGURED = auto()
     DATA_PLAN = auto()
@@ -50,7 +50,7 @@ class Basis(Enum):
     STEPS = auto()
 
 
-class Choice(NamedTuple):
+class ExchangeChoice(NamedTuple):
     """How to exchange with a peer, and why; the share of the model is from 0 to 1.
 
     Attributes:
@@ -161,7 +161,7 @@ class PeerRtt:
     rates: tuple[float, ...] = ()
     rate_limit: float = math.inf
     claimed_bandwidth: float = math.inf
-    choice: Choice | None = None
+    choice: ExchangeChoice | None = None
     load: Load = field(default_factory=Load)
     headroom: int = 0
     stalls: tuple[Stall, ...] = ()

@@ -38,7 +38,7 @@ _ROW_BYTES_MAX = 512
 
 
 @frozen
-class Entry:
+class DirectoryEntry:
     """What the directory says of one member."""
 
     node: NodeId
@@ -49,13 +49,13 @@ class Entry:
     address: Annotated[str, fields.address]
 
 
-_ENTRY = fields.parsed(Entry)
+_ENTRY = fields.parsed(DirectoryEntry)
 
 
 class _Row(NamedTuple):
     """An entry with its encoding. The checksum omits the address, which varies by observer."""
 
-    entry: Entry
+    entry: DirectoryEntry
     data: bytes
     precedence: tuple[int, int, bool]
     bucket: int
@@ -88,16 +88,16 @@ class Directory:
         """The number of members that are listed as alive."""
         return sum(map(len, self._buckets)) - len(self._dead)
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[DirectoryEntry]:
         """Return all entries, dead ones included."""
         return [row.entry for bucket in self._buckets for row in bucket.values()]
 
-    def find(self, node: str) -> Entry | None:
+    def find(self, node: str) -> DirectoryEntry | None:
         """Return a member's entry, if it has one."""
         row = self._buckets[_bucket_of(node)].get(node)
         return None if row is None else row.entry
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: DirectoryEntry) -> None:
         """Store an entry, unless a newer one is there.
 
         Raises:
@@ -185,7 +185,9 @@ def _bucket_of(node: str) -> int:
 
 @lru_cache(MAX_ENTRIES)  # most rows arrive many times, and simulated nodes share them
 def _parse(data: bytes) -> _Row:
-    entry: Entry = _ENTRY(EXTENSION, _unpack(fields.packed(_ROW_BYTES_MAX)(EXTENSION, data)))
+    entry: DirectoryEntry = _ENTRY(
+        EXTENSION, _unpack(fields.packed(_ROW_BYTES_MAX)(EXTENSION, data))
+    )
     precedence = entry.incarnation, entry.refutation, entry.is_dead
     # no CRC, since the same change in two entries would cancel out
     digest = hashlib.blake2b(msgpack.packb((entry.node, *precedence)), digest_size=4).digest()

@@ -20,7 +20,7 @@ from p2pfl.core.results.provenance import (
     SHARED,
     TEACHER,
     UNKNOWN,
-    Choice,
+    ModelChoice,
     Provenance,
     choose,
     name_of_run,
@@ -98,7 +98,7 @@ class Listing:
         """The name of the swarm's result."""
         return self.choose().name
 
-    def choose(self, running: Unsealed | None = None, *, sealed: bool = True) -> Choice:
+    def choose(self, running: Unsealed | None = None, *, sealed: bool = True) -> ModelChoice:
         """Say which model is the result: for exports, statuses, loops and the next seal alike.
 
         Args:
@@ -111,7 +111,7 @@ class Listing:
             seal = None
         choice = choose(latest, shared, best, seal)
         if seal is not None and (standing := self._standing_result(seal, latest, choice.name)):
-            return Choice(name_of_run(standing.run), "the newest run has not ended", standing)
+            return ModelChoice(name_of_run(standing.run), "the newest run has not ended", standing)
         return choice
 
     def damaged_result(self) -> str:

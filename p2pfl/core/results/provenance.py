@@ -244,7 +244,7 @@ def name_of_run(number: int) -> str:
     return f"run-{number}"
 
 
-class Choice(NamedTuple):
+class ModelChoice(NamedTuple):
     """The model that is the result, and why."""
 
     name: str
@@ -257,16 +257,16 @@ def choose(
     shared: Provenance | None,
     best: Provenance | None,
     sealed: Provenance | None,
-) -> Choice:
+) -> ModelChoice:
     """Say which of a run's models is the result; all ask through `Listing.choose`."""
     if sealed is not None and _is_current(sealed, latest, shared):
-        return Choice(SEALED, "the sites have signed it", sealed)
+        return ModelChoice(SEALED, "the sites have signed it", sealed)
     if shared is not None and generation_of(shared.age) < generation_of(latest.age):
         shared = None  # a member has restored another model in its place
     if shared is None or latest.is_churning or supersedes(latest, shared):
         if latest.has_mean:
-            return Choice(MEAN, "it is the swarm's present model", latest)
-        return Choice(LATEST, "this node has no other current model", latest)
+            return ModelChoice(MEAN, "it is the swarm's present model", latest)
+        return ModelChoice(LATEST, "this node has no other current model", latest)
     choice = _while_members_are_missing(latest, shared, best)
     kept = choice.provenance
     if kept is latest or not _lacks_new_data(kept, latest):
@@ -274,7 +274,9 @@ def choose(
     if _has_forgotten(latest, kept):
         reason = "members have stopped, and later models score worse in spite of their new data"
         return choice._replace(reason=reason)
-    return Choice(latest.present, "it has learnt from new data while members are missing", latest)
+    return ModelChoice(
+        latest.present, "it has learnt from new data while members are missing", latest
+    )
 
 
 def _lacks_new_data(kept: Provenance, latest: Provenance) -> bool:
@@ -292,17 +294,17 @@ def _has_forgotten(latest: Provenance, kept: Provenance) -> bool:
 
 def _while_members_are_missing(
     latest: Provenance, shared: Provenance, best: Provenance | None
-) -> Choice:
+) -> ModelChoice:
     if best is not None and best.at > shared.at and _is_proven_better(best, shared):
         has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
         if has_fallen or not _is_proven_better(latest, shared):
-            return Choice(BEST, "it scores better than the last model of all members", best)
+            return ModelChoice(BEST, "it scores better than the last model of all members", best)
     if _is_proven_better(latest, shared) or is_negligible(shared, latest):
-        return Choice(latest.present, "it has outgrown the last model of all members", latest)
+        return ModelChoice(latest.present, "it has outgrown the last model of all members", latest)
     if shared.has_like_data and latest.has_drifted and (gain(shared, latest) or 0.0) <= TOLERANCE:
-        return Choice(latest.present, "the members that have stopped had like data", latest)
+        return ModelChoice(latest.present, "the members that have stopped had like data", latest)
     reason = "members have stopped, and later models may forget what they knew"
-    return Choice(SHARED, reason, shared)
+    return ModelChoice(SHARED, reason, shared)
 
 
 def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | None) -> bool:

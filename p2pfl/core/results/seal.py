@@ -66,8 +66,8 @@ BEGAN = "began"
 """The fact that says from which weights a loop began its run: `OWN_WEIGHTS` or `TRAINED_BEFORE`."""
 OWN_WEIGHTS, TRAINED_BEFORE = "own weights", "trained before"
 WEIGHTING = "weighting"
-"""The fact that gives the `shares.Rule` in force at a site. A private site has no room for it, and
-always counts equally."""
+"""The fact that gives the `shares.WeightingRule` in force at a site. A private site has no room
+for it, and always counts equally."""
 SHORT = "short"
 """The fact that says how members have fallen short of their plans in a run by epochs."""
 STEPS, BYTES_SENT, LIMITED_BY = "steps", "bytes_sent", "limited_by"

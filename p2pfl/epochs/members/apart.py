@@ -10,7 +10,7 @@ from collections.abc import Set
 from p2pfl.core.replication.reader import Reader
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.epochs.rules.network import lag
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.epochs.rules.plan.phases import Course
 from p2pfl.node.components import Components
 from p2pfl.results.rules.sealing import Sealing
@@ -28,7 +28,9 @@ class Apart:
         found_too_late: names by id of the trainers that it has seen since it finished alone.
     """
 
-    def __init__(self, node: Components, gossip: Gossip, sealing: Sealing, course: Course) -> None:
+    def __init__(
+        self, node: Components, gossip: UpdateSpreader, sealing: Sealing, course: Course
+    ) -> None:
         self.ids: frozenset[str] = frozenset()
         self.awaited: set[str] = set()
         self.found_too_late: dict[str, str] = {}

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.epochs.members.apart import ALL_DONE, Apart
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.members.missed_end import MissedEnd
 from p2pfl.epochs.members.namesakes import VOUCHING_S, Namesakes
 from p2pfl.epochs.members.quota import is_due
@@ -69,7 +69,7 @@ class Findings(NamedTuple):
     failure: str
 
 
-class Company:
+class RunCompany:
     """Call `observe` regularly.
 
     Args:
@@ -82,7 +82,13 @@ class Company:
     """
 
     def __init__(
-        self, node: Components, member: Member, sealing: Sealing, course: Course, *, completes: bool
+        self,
+        node: Components,
+        member: EpochsMember,
+        sealing: Sealing,
+        course: Course,
+        *,
+        completes: bool,
     ) -> None:
         self.members = {node.id: member.seat.name}
         self.present = self.expected = frozenset(self.members)

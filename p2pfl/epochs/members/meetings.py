@@ -9,10 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.members.namesakes import VOUCHING_S
 from p2pfl.epochs.rules.collectives.meetings import NEVER, Board, Gathering
-from p2pfl.epochs.rules.model.notes import Call, Held, Part
+from p2pfl.epochs.rules.model.notes import Call, CallPart, Held
 from p2pfl.epochs.rules.model.update import Stream
 from p2pfl.epochs.rules.network import lag
 from p2pfl.epochs.rules.network.link import NO_ROW
@@ -22,10 +22,10 @@ from p2pfl.runtime.work import Signal
 from p2pfl.support.units import list_text
 
 
-def holding(member: str, origin: bytes, counts: Mapping[Stream, int]) -> Part:
+def holding(member: str, origin: bytes, counts: Mapping[Stream, int]) -> CallPart:
     """Return the part of a member whose model has so many updates of each stream."""
     held = sorted(Held(*stream, count) for stream, count in counts.items())
-    return Part(member, origin=origin, held=tuple(held))
+    return CallPart(member, origin=origin, held=tuple(held))
 
 
 class Meetings:
@@ -38,7 +38,9 @@ class Meetings:
         expected: the keys of `Company.expected`.
     """
 
-    def __init__(self, node: Components, member: Member, course: Course, wait_s: float) -> None:
+    def __init__(
+        self, node: Components, member: EpochsMember, course: Course, wait_s: float
+    ) -> None:
         self.board = Board(member.seat.key)
         if not node.learner.is_loop:
             self.board.place = NEVER
@@ -56,7 +58,7 @@ class Meetings:
 
     # --- calls -----------------------------------------------------------------------------------
 
-    async def call(self, call: Call, members: Collection[str] | None, own: Part) -> Gathering:
+    async def call(self, call: Call, members: Collection[str] | None, own: CallPart) -> Gathering:
         """Begin a call among these members, or among all that are here and have this model."""
         if members is None:
             work = self._member.progress.work
@@ -126,7 +128,7 @@ class Meetings:
 
     # --- the model of a meeting ------------------------------------------------------------------
 
-    async def hold(self) -> Part:
+    async def hold(self) -> CallPart:
         """Add no updates but those that are here, until `release`; return which those are."""
         replica = self._member.gossip.replica
         replica.limit = dict(replica.log.counts)

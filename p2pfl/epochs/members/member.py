@@ -19,9 +19,9 @@ from p2pfl.epochs.replication.inbox import Inbox
 from p2pfl.epochs.replication.links import RETRY_S
 from p2pfl.epochs.rules.model.notes import Note
 from p2pfl.epochs.rules.model.products import matrices_of
-from p2pfl.epochs.rules.model.replica import Replica
+from p2pfl.epochs.rules.model.replica import CommonReplica
 from p2pfl.epochs.rules.model.snapshot import History
-from p2pfl.epochs.rules.model.update import Change, Content, Entry, Update, pack_update
+from p2pfl.epochs.rules.model.update import Change, Content, LogEntry, PackedUpdate, pack_update
 from p2pfl.epochs.rules.network import lag
 from p2pfl.epochs.rules.network.lag import Delivery
 from p2pfl.epochs.rules.network.link import Message
@@ -29,7 +29,7 @@ from p2pfl.epochs.rules.network.pace import UpdatePace
 from p2pfl.epochs.rules.network.window import FAR_PERIOD
 from p2pfl.epochs.rules.plan.progress import SwarmProgress, Work, work_of
 from p2pfl.epochs.rules.plan.remedies import Remedies
-from p2pfl.epochs.rules.plan.seats import Roster, Seat
+from p2pfl.epochs.rules.plan.seats import Seat, SeatTable
 from p2pfl.epochs.rules.plan.shortfall import missed_after
 from p2pfl.node.components import Components
 from p2pfl.node.gossip_bridge import GossipBridge
@@ -43,7 +43,7 @@ _HELD_BACK_MAX_S = 2.0
 """A neighbour whose data plan is used up must not keep all others from sharing."""
 
 
-class Member(Holder):
+class EpochsMember(Holder):
     """Publishes the training thread's drafts, and keeps its `Handoff` up to date.
 
     Args:
@@ -60,8 +60,8 @@ class Member(Holder):
         self,
         node: Components,
         seat: Seat,
-        replica: Replica,
-        roster: Roster,
+        replica: CommonReplica,
+        roster: SeatTable,
         spawn: Spawn,
         *,
         bridge: GossipBridge,
@@ -91,7 +91,7 @@ class Member(Holder):
         self.on_turn: Callable[[], None] = lambda: None
         self._draft: Draft | None = None
         self._own: Change | None = None
-        self._entry = Entry(*self.gossip.stream, 0)
+        self._entry = LogEntry(*self.gossip.stream, 0)
         self._bridge = bridge
         self._published = self._submitted = 0
         self._sent_at = math.inf
@@ -129,15 +129,15 @@ class Member(Holder):
         """See `Content.lag`; those who hear this member through a relay cannot measure it."""
         return self.handoff.unconfirmed if self.handoff.has_high_latency else 0
 
-    def begin_anew(self, replica: Replica) -> None:
+    def begin_anew(self, replica: CommonReplica) -> None:
         """Go on with the same weights in another run."""
-        self.gossip.replica, self.gossip.roster = replica, Roster([self.seat])
+        self.gossip.replica, self.gossip.roster = replica, SeatTable([self.seat])
         self.gossip.remedies = Remedies.NONE
         self._may_greet = False
         self._open_next_stream()
 
     async def roll_back(self, weights: Vector, meeting: History) -> None:
-        """See `Replica`; the thread that trains waits meanwhile, and then reloads."""
+        """See `CommonReplica`; the thread that trains waits meanwhile, and then reloads."""
         while self._readers:  # noqa: ASYNC110 (a copy yields between its chunks)
             await asyncio.sleep(0)
         if self.gossip.replica.rollbacks == meeting.rollbacks:  # else it has fetched another's
@@ -186,14 +186,14 @@ class Member(Holder):
     def _publish_now(self, content: Content) -> None:
         if self._entry.stream == self.gossip.stream and not self.gossip.is_catching_up:
             self._entry = self._entry._replace(number=self._entry.number + 1)
-            self._publish(self.gossip.replica.decode(Update(self._entry, content)), content)
+            self._publish(self.gossip.replica.decode(PackedUpdate(self._entry, content)), content)
             self.wake()
 
-    def _next_entry(self, draft: Draft) -> Entry:
+    def _next_entry(self, draft: Draft) -> LogEntry:
         gossip, seat, work = self.gossip, self.seat, draft.work
-        last = self._entry if self._entry.stream == gossip.stream else Entry(*gossip.stream, 0)
+        last = self._entry if self._entry.stream == gossip.stream else LogEntry(*gossip.stream, 0)
         self.has_stopped |= draft.is_last
-        self._entry = Entry(
+        self._entry = LogEntry(
             *gossip.stream,
             last.number + 1,
             seat.epochs,
@@ -221,7 +221,7 @@ class Member(Holder):
         """Open a stream with an empty update, by which all see that this member has their model."""
         work = self._work()[self.seat.key]._replace(batches=0)
         entry = self._next_entry(Draft(0, self.inbox.generation, 0, work))
-        self._publish(self.gossip.replica.decode(Update(entry, Content())), Content())
+        self._publish(self.gossip.replica.decode(PackedUpdate(entry, Content())), Content())
 
     # --- the holder's hooks ----------------------------------------------------------------------
 

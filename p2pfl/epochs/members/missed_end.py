@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.members.namesakes import VOUCHING_S
 from p2pfl.epochs.rules.plan.waits import ASLEEP_S
 from p2pfl.node.components import Components
@@ -34,7 +34,7 @@ class MissedEnd:
     """
 
     def __init__(
-        self, node: Components, member: Member, sealing: Sealing, *, completes: bool
+        self, node: Components, member: EpochsMember, sealing: Sealing, *, completes: bool
     ) -> None:
         self.is_possible = False
         self._node = node

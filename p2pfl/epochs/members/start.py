@@ -20,7 +20,7 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.seal import Seal, model_digest
 from p2pfl.epochs.rules.model.products import matrices_of
 from p2pfl.epochs.rules.model.records import pack
-from p2pfl.epochs.rules.model.replica import Replica
+from p2pfl.epochs.rules.model.replica import CommonReplica
 from p2pfl.epochs.rules.model.snapshot import History, digest_of
 from p2pfl.epochs.rules.plan.progress import DONE, Work, work_of
 from p2pfl.epochs.rules.plan.remedies import Remedies
@@ -106,7 +106,9 @@ def first_remedies(node: Components, saved: Remedies, *, is_same_run: bool) -> R
     return flags
 
 
-def first_replica(node: Components, weights: Vector, saved: Saved, ended: Seal | None) -> Replica:
+def first_replica(
+    node: Components, weights: Vector, saved: Saved, ended: Seal | None
+) -> CommonReplica:
     """Make these weights the common model.
 
     Args:
@@ -120,7 +122,7 @@ def first_replica(node: Components, weights: Vector, saved: Saved, ended: Seal |
         history = History(b"", ended.candidate.number + 1, history.age, entries)
     parts = node.layout.size - node.layout.trained_size, frozenset(matrices_of(node.layout))
     if history.origin and model == saved.model:
-        return Replica(history, weights, np.frombuffer(saved.carry, "<f4"), *parts)
+        return CommonReplica(history, weights, np.frombuffer(saved.carry, "<f4"), *parts)
     history = history._replace(loaded=beginning_of(node.layout, weights).loaded)
     facts = model, generation_of(history.age), history.attempt, sorted(history.entries)
-    return Replica(history._replace(origin=digest_of(pack(facts))), weights, None, *parts)
+    return CommonReplica(history._replace(origin=digest_of(pack(facts))), weights, None, *parts)

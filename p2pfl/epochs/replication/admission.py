@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 from p2pfl.epochs.rules.network.authorship import Authorship
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.node.components import Components
 from p2pfl.support.text import printable
 
@@ -32,7 +32,7 @@ def authorship_of(node: Components) -> Authorship | None:
 class Admission:
     """Says with whom a node may exchange updates."""
 
-    def __init__(self, node: Components, gossip: Gossip) -> None:
+    def __init__(self, node: Components, gossip: UpdateSpreader) -> None:
         self._node = node
         self._gossip = gossip
         self._told: set[str] = set()

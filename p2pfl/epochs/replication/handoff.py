@@ -47,7 +47,7 @@ class Draft(NamedTuple):
     batch_statistics: BatchStatistics | None = None
 
 
-class Cycle(NamedTuple):
+class StepReport(NamedTuple):
     """A script's steps since its previous report, for the node's status and journal."""
 
     steps: int
@@ -69,7 +69,7 @@ class OwnStatistics(NamedTuple):
     shares: dict[str, float]
 
 
-type ToNode = Draft | Note | Cycle | ForGuests | OwnStatistics | Remedies
+type ToNode = Draft | Note | StepReport | ForGuests | OwnStatistics | Remedies
 
 
 @dataclass(kw_only=True, slots=True)

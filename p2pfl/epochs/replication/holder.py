@@ -19,14 +19,14 @@ from p2pfl.core.wire.messages import ShareUpdates
 from p2pfl.epochs.replication.admission import authorship_of
 from p2pfl.epochs.replication.links import RETRY_S, Links
 from p2pfl.epochs.rules.model.notes import Note
-from p2pfl.epochs.rules.model.replica import Replica
-from p2pfl.epochs.rules.model.snapshot import Download, Snapshot
+from p2pfl.epochs.rules.model.replica import CommonReplica
+from p2pfl.epochs.rules.model.snapshot import CommonSnapshot, SnapshotDownload
 from p2pfl.epochs.rules.model.update import Change
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.epochs.rules.network.link import Message
 from p2pfl.epochs.rules.network.pace import crowding
 from p2pfl.epochs.rules.network.source import flaw_of
-from p2pfl.epochs.rules.plan.seats import Roster
+from p2pfl.epochs.rules.plan.seats import SeatTable
 from p2pfl.errors import WireError
 from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.node.components import Components
@@ -50,8 +50,10 @@ class Holder:
         before_unrelated: is called with the weights that a snapshot far from them will overwrite.
     """
 
-    def __init__(self, node: Components, replica: Replica, roster: Roster, spawn: Spawn) -> None:
-        self.gossip = Gossip(
+    def __init__(
+        self, node: Components, replica: CommonReplica, roster: SeatTable, spawn: Spawn
+    ) -> None:
+        self.gossip = UpdateSpreader(
             node.id,
             node.incarnation,
             replica,
@@ -69,8 +71,8 @@ class Holder:
         self._woken = Signal()
         self._has_work = False
         self._readers = 0
-        self._frozen: Callable[[], Snapshot | None] = lambda: None
-        self._compared: Download | None = None
+        self._frozen: Callable[[], CommonSnapshot | None] = lambda: None
+        self._compared: SnapshotDownload | None = None
         self._spawn = spawn
         self._is_freezing = False
 
@@ -148,7 +150,7 @@ class Holder:
             self._on_added(change)
         return True
 
-    def _take_download(self, download: Download) -> None:
+    def _take_download(self, download: SnapshotDownload) -> None:
         own, theirs = self.gossip.replica.weights, download.snapshot.weights
         if flaw := flaw_of(download.snapshot, self.gossip.replica):
             self._refuse(download.source, flaw)
@@ -181,7 +183,7 @@ class Holder:
             )
         self._on_replaced(distance)
 
-    def _would_lose_loaded(self, download: Download) -> bool:
+    def _would_lose_loaded(self, download: SnapshotDownload) -> bool:
         """Whether a loop's first weights exclude these; behind a relay, it has heard of no mark."""
         node, history = self._node, download.snapshot.history
         mark = node.rpc.experiments.own.loaded_mark
@@ -210,7 +212,7 @@ class Holder:
 
     # --- snapshots -------------------------------------------------------------------------------
 
-    async def freeze(self) -> Snapshot:
+    async def freeze(self) -> CommonSnapshot:
         """Return the common model as it is now; a large one then lives in a file."""
         while self._write():
             self.on_change()
@@ -225,7 +227,7 @@ class Holder:
                 next(work)
                 await asyncio.sleep(0)
         except StopIteration as done:
-            snapshot: Snapshot = done.value
+            snapshot: CommonSnapshot = done.value
         finally:
             self._readers -= 1
             self.wake()
@@ -242,7 +244,7 @@ class Holder:
             self._is_freezing = True
             self._spawn(self._freeze_for_others(), name="freeze a snapshot")
 
-    async def _compare(self, download: Download) -> None:
+    async def _compare(self, download: SnapshotDownload) -> None:
         await drive(download.comparing(self.gossip.replica.weights))
         self.wake()
 

@@ -12,12 +12,12 @@ import numpy as np
 from p2pfl.epochs.replication.holder import Holder
 from p2pfl.epochs.replication.last_model import LastModel
 from p2pfl.epochs.replication.links import RETRY_S
-from p2pfl.epochs.rules.model.replica import Replica
+from p2pfl.epochs.rules.model.replica import CommonReplica
 from p2pfl.epochs.rules.model.snapshot import History
 from p2pfl.epochs.rules.network.link import Message
 from p2pfl.epochs.rules.plan.progress import work_of
 from p2pfl.epochs.rules.plan.remedies import Remedies
-from p2pfl.epochs.rules.plan.seats import Roster
+from p2pfl.epochs.rules.plan.seats import SeatTable
 from p2pfl.node.components import Components
 from p2pfl.results.sealer import Sealer
 from p2pfl.runtime.work import Spawn
@@ -31,7 +31,7 @@ class Host(Holder):
     """
 
     def __init__(self, node: Components, sealer: Sealer | None, spawn: Spawn) -> None:
-        super().__init__(node, _no_model(node), Roster(), spawn)
+        super().__init__(node, _no_model(node), SeatTable(), spawn)
         self._last = None if sealer is None else LastModel(self, sealer.copies)
         self._changed = asyncio.Event()
         self.on_change = self._changed.set
@@ -77,9 +77,9 @@ class Host(Holder):
         gossip.run, gossip.download, gossip.offered = run, None, None
         gossip.remedies = Remedies.NONE
         if gossip.roster.seats:
-            gossip.replica, gossip.roster = _no_model(self._node), Roster()
+            gossip.replica, gossip.roster = _no_model(self._node), SeatTable()
 
 
-def _no_model(node: Components) -> Replica:
+def _no_model(node: Components) -> CommonReplica:
     # pages of zeros take no memory until they are written
-    return Replica(History(b"", 0, 0, ()), np.zeros(node.layout.size, np.float32))
+    return CommonReplica(History(b"", 0, 0, ()), np.zeros(node.layout.size, np.float32))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfl.epochs.replication.holder import Holder
-from p2pfl.epochs.rules.model.snapshot import History, Snapshot
+from p2pfl.epochs.rules.model.snapshot import CommonSnapshot, History
 from p2pfl.results.copies import Copies
 
 
@@ -16,7 +16,7 @@ class LastModel:
 
     def __init__(self, holder: Holder, copies: Copies) -> None:
         self.digest = b""
-        self.snapshot: Snapshot | None = None
+        self.snapshot: CommonSnapshot | None = None
         self._holder = holder
         self._copies = copies
         self._digest = b""

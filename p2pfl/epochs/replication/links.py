@@ -33,7 +33,7 @@ from p2pfl.epochs.replication.admission import Admission
 from p2pfl.epochs.replication.call_slots import CallSlots
 from p2pfl.epochs.rules.model.records import pack
 from p2pfl.epochs.rules.model.update import unpack_update
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.epochs.rules.network.link import FADING, IDLE_S, Link, Message, unpack_message
 from p2pfl.epochs.rules.network.pace import crowding
 from p2pfl.epochs.rules.network.window import OVERLAP, Window
@@ -95,7 +95,7 @@ class Links:
     def __init__(
         self,
         node: Components,
-        gossip: Gossip,
+        gossip: UpdateSpreader,
         spawn: Spawn,
         after_message: Callable[[Message], None],
         before_message: Callable[[str, Message], None],

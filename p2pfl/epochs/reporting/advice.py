@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.rules.collectives.comparison import Comparison
 from p2pfl.epochs.rules.model.notes import SPANS, Note, Wild
 from p2pfl.epochs.training.guard import CURE
@@ -17,7 +17,7 @@ log = logging.getLogger(__name__)
 class Advice:
     """All methods run in the node's thread."""
 
-    def __init__(self, member: Member, warn_in_status: Callable[[str], None]) -> None:
+    def __init__(self, member: EpochsMember, warn_in_status: Callable[[str], None]) -> None:
         self._warn_in_status = warn_in_status
         self._member = member
         self._comparison = Comparison()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.rules.network.link import NO_ROW
 from p2pfl.epochs.rules.plan.waits import Waits
 from p2pfl.node.components import Components
@@ -25,7 +25,7 @@ _HEARD_S = 5.0
 class Arrivals:
     """Call `observe` several times a second; it warns once of each neighbour."""
 
-    def __init__(self, node: Components, member: Member) -> None:
+    def __init__(self, node: Components, member: EpochsMember) -> None:
         self._node = node
         self._member = member
         self._waits = Waits(node.clock())

@@ -7,8 +7,8 @@ from typing import Any
 
 from p2pfl.core.plan import Plan
 from p2pfl.core.results.seal import BYTES_SENT, COUNTED, LIMITED_BY, MISSED, SHORT, STEPS, Fact
-from p2pfl.epochs.members.company import Company
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.company import RunCompany
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.members.quota import Quota
 from p2pfl.epochs.members.start import next_run_option
 from p2pfl.epochs.rules.local.deferral import STALE
@@ -33,8 +33,8 @@ class RunStatus:
         self,
         node: Components,
         plan: Plan,
-        member: Member,
-        company: Company,
+        member: EpochsMember,
+        company: RunCompany,
         sealer: Sealer,
         quota: Quota | None,
     ) -> None:

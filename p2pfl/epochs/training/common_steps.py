@@ -17,7 +17,7 @@ from p2pfl.epochs.replication.handoff import Handoff
 from p2pfl.epochs.rules.model.common import Move
 from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.training.vote import Vote
-from p2pfl.epochs.training.weights import Weights
+from p2pfl.epochs.training.weights import LocalWeights
 
 _EVERY = 3
 _PER_UPDATE = 3
@@ -37,7 +37,7 @@ class CommonSteps:
     def __init__(
         self,
         handoff: Handoff,
-        weights: Weights,
+        weights: LocalWeights,
         vote: Callable[[Remedies, str], Vote],
         *,
         is_private: bool,

@@ -25,7 +25,7 @@ from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.epochs.replication.handoff import Draft, ForGuests, Handoff
 from p2pfl.epochs.rules.local.author import Author
 from p2pfl.epochs.rules.local.deferral import STALE, Deferral
-from p2pfl.epochs.rules.local.pieces import Trained
+from p2pfl.epochs.rules.local.pieces import TrainedWeights
 from p2pfl.epochs.rules.local.unsent import Unsent, too_little
 from p2pfl.epochs.rules.model.coding import pack_moments
 from p2pfl.epochs.rules.model.common import NO_MOVE, Move
@@ -38,7 +38,7 @@ from p2pfl.epochs.training.guard import Guard, WildStepsError
 from p2pfl.epochs.training.statistics import RunningStatistics
 from p2pfl.epochs.training.vote import Vote
 from p2pfl.epochs.training.weighing import Weighing, data_shares
-from p2pfl.epochs.training.weights import Weights
+from p2pfl.epochs.training.weights import LocalWeights
 from p2pfl.errors import LearnerError
 from p2pfl.gossip.rules.pace import SHARE
 from p2pfl.node.components import Components
@@ -61,7 +61,7 @@ class _Locked(NamedTuple):
         sends_measures: this member's update is to carry its statistics and moments.
     """
 
-    z: Trained
+    z: TrainedWeights
     statistics: Vector
     arrivals: list[Change]
     dense: Vector | None
@@ -86,7 +86,7 @@ class Sharing:
         self,
         node: Components,
         handoff: Handoff,
-        weights: Weights,
+        weights: LocalWeights,
         *,
         watch: OptimizerWatch | None,
         rng: np.random.Generator,

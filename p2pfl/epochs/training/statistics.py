@@ -24,7 +24,7 @@ from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.training.correction import Correction
 from p2pfl.epochs.training.vote import Vote
 from p2pfl.epochs.training.weighing import data_shares
-from p2pfl.epochs.training.weights import Weights
+from p2pfl.epochs.training.weights import LocalWeights
 from p2pfl.node.components import Components
 
 _TENTH = DONE // 10
@@ -50,7 +50,7 @@ class RunningStatistics:
         self,
         node: Components,
         handoff: Handoff,
-        weights: Weights,
+        weights: LocalWeights,
         watch: OptimizerWatch | None,
         vote: Callable[[Remedies, str], Vote],
     ) -> None:

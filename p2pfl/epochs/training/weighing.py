@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from p2pfl.core.exchange.shares import POWERS, Rule
+from p2pfl.core.exchange.shares import POWERS, WeightingRule
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.epochs.replication.handoff import Handoff
@@ -13,7 +13,7 @@ from p2pfl.epochs.rules.model.notes import Counting
 from p2pfl.epochs.rules.plan.progress import Work, shares_of
 from p2pfl.node.components import Components
 
-_POWERS = POWERS | {Rule.SQRT: 0.5}
+_POWERS = POWERS | {WeightingRule.SQRT: 0.5}
 """A member's share of the data is its rows to this power; other rules have the power 1."""
 
 

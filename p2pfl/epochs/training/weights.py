@@ -7,11 +7,11 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 from p2pfl.core.parameters import Vector
-from p2pfl.epochs.rules.local.pieces import Trained
+from p2pfl.epochs.rules.local.pieces import TrainedWeights
 from p2pfl.epochs.rules.model.common import Move
 
 
-class Weights(Protocol):
+class LocalWeights(Protocol):
     """The local weights z, wherever the learner keeps them."""
 
     @property
@@ -25,7 +25,9 @@ class Weights(Protocol):
     def wait(self) -> None:
         """Wait until an accelerator has finished the steps that are queued on it."""
 
-    def lend(self, *, with_statistics: bool) -> AbstractContextManager[tuple[Trained, Vector]]:
+    def lend(
+        self, *, with_statistics: bool
+    ) -> AbstractContextManager[tuple[TrainedWeights, Vector]]:
         """Give the parameters and, if asked, the running statistics; changes to both stay."""
 
     def read(self) -> Vector:

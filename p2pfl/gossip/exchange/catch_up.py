@@ -21,10 +21,10 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import Model, Pull
 from p2pfl.gossip.exchange.uploads import Uploads
-from p2pfl.gossip.ports import Admission, Peers
+from p2pfl.gossip.ports import Peers, PeerTrust
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.gossip.rules.exchange.byzantine import distance_and_norm
-from p2pfl.gossip.rules.exchange.catch_up import DOWNLOAD_FROM_AGE, FIRST_VALUES, Transfer
+from p2pfl.gossip.rules.exchange.catch_up import DOWNLOAD_FROM_AGE, FIRST_VALUES, Fetching
 from p2pfl.runtime.recorder import Recorder
 from p2pfl.runtime.work import Spawn, drive
 
@@ -46,7 +46,7 @@ class Puller:
 
     state: GossipState
     members: Membership
-    trust: Admission
+    trust: PeerTrust
     peers: PeerTable
     rpc: Peers
     recorder: Recorder
@@ -132,7 +132,7 @@ class Puller:
             self.spawn(self.resync(_GATHERING_S), name="catch up")
             return
         try:
-            with state.catching_up.fetching(Transfer.DOWNLOAD if is_large else Transfer.PULL):
+            with state.catching_up.fetching(Fetching.DOWNLOAD if is_large else Fetching.PULL):
                 await self.download.run(node, age)
         finally:
             self._mixes_at_download = state.mixes
@@ -146,7 +146,7 @@ class Puller:
         state = self.state
         if state.catching_up.is_fetching or state.robust is None:
             return
-        with state.catching_up.fetching(Transfer.PULL):
+        with state.catching_up.fetching(Fetching.PULL):
             await self._take_median(state.robust.config.bootstrap_models, gathering_s)
 
     async def _take_median(self, pulls: int, gathering_s: float) -> None:
@@ -184,7 +184,7 @@ class Puller:
         state.distances.may_be_split = False
         if self.rng.random() < 0.5:  # two equal halves that act at once would only swap models
             return
-        with state.catching_up.fetching(Transfer.PULL):
+        with state.catching_up.fetching(Fetching.PULL):
             models = await self._pull_some(state.robust.config.bootstrap_models)
             payloads = [model.payload for model in models if model.payload is not None]
             far = sum(

@@ -31,7 +31,7 @@ from p2pfl.core.codecs.codecs import relative_error
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange.masses import unpack_ratio
 from p2pfl.core.exchange.mixing import Mixing, MixResult
-from p2pfl.core.links.links import Basis, Choice
+from p2pfl.core.links.links import Basis, ExchangeChoice
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import chunks
@@ -57,7 +57,7 @@ from p2pfl.core.wire.messages import (
 from p2pfl.gossip.exchange.calls import WAIT_MAX_S, pack_wait, unpack_wait
 from p2pfl.gossip.exchange.neighbourhood import pack_degree
 from p2pfl.gossip.exchange.slow_line import SlowLine
-from p2pfl.gossip.ports import SLOW, Admission, Neighbours, Peers
+from p2pfl.gossip.ports import SLOW, Neighbours, Peers, PeerTrust
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.gossip.rules.exchange.reply_cache import OpenExchange
 from p2pfl.gossip.rules.links.budget import budget_of
@@ -112,7 +112,7 @@ class Initiator:
     pace: Pace
     state: GossipState
     members: Membership
-    trust: Admission
+    trust: PeerTrust
     throttle: Throttle
     peers: PeerTable
     rpc: Peers
@@ -248,7 +248,7 @@ class Initiator:
 
     # --- one exchange ---------------------------------------------------------------------------
 
-    def _budgeted(self, peer: str) -> Choice | None:
+    def _budgeted(self, peer: str) -> ExchangeChoice | None:
         """Return the budget's choice for an exchange that carries an update, if it makes one.
 
         Low rank needs meetings with all neighbours, begun by either end. One that takes only whole
@@ -262,7 +262,7 @@ class Initiator:
             return None
         return self.state.link_policy.budgeted(peer, budget, self.pace.least_cycle_s)
 
-    def _on_choice(self, choice: Choice | None) -> None:
+    def _on_choice(self, choice: ExchangeChoice | None) -> None:
         """Let the cycle and the directions follow the budget's choice, or the lack of one."""
         state, budget = self.state, self._budget
         wanted = budget.ranks.get(choice.rank) if budget and choice else None
@@ -272,7 +272,7 @@ class Initiator:
         if state.directions is not None:
             state.directions.on_choice(wanted)
 
-    async def _exchange_as(self, peer: str, choice: Choice) -> Attempt:
+    async def _exchange_as(self, peer: str, choice: ExchangeChoice) -> Attempt:
         """Make the exchange that the budget chose, and now and then an ordinary one after it."""
         state, directions = self.state, self.state.directions
         if choice.codec != LOW_RANK or directions is None:
@@ -293,7 +293,7 @@ class Initiator:
                 state.times.of(peer).choice = choice  # for the status
         return outcome
 
-    def _may_carry_more(self, peer: str, choice: Choice) -> bool:
+    def _may_carry_more(self, peer: str, choice: ExchangeChoice) -> bool:
         policy, budget, least_s = self.state.link_policy, self._budget, self.pace.least_cycle_s
         return budget is not None and policy.may_carry_more(peer, choice, budget, least_s)
 
@@ -318,7 +318,7 @@ class Initiator:
             return await self.exchange(peer) or outcome
         return outcome
 
-    def _was_trial(self, peer: str, choice: Choice) -> bool:
+    def _was_trial(self, peer: str, choice: ExchangeChoice) -> bool:
         """Whether a part has shown that the line carries far more, which is then sent at once.
 
         A large model has so few cycles that it would otherwise train apart for a third of its run.
@@ -328,7 +328,7 @@ class Initiator:
         is_free = self.partners.backoff_until.get(peer, 0) <= self.clock() and state.can_initiate()
         return share > 2 * choice.share and is_free and not policy.takes_turns
 
-    async def _exchange_share(self, peer: str, choice: Choice) -> Attempt:
+    async def _exchange_share(self, peer: str, choice: ExchangeChoice) -> Attempt:
         state = self.state
         size = state.weights.size
         policy = state.link_policy

@@ -20,7 +20,7 @@ from p2pfl.core.parameters import Vector, chunks
 from p2pfl.epochs.rules.local.factors import Sketch
 from p2pfl.epochs.rules.local.pieces import overlaps
 from p2pfl.epochs.rules.model.common import NO_MOVE, UNIT, Move
-from p2pfl.epochs.rules.model.products import Factor, Matrix, Product
+from p2pfl.epochs.rules.model.products import Factor, MatrixPlace, Product
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.pytorch.arrays import overwrite
 from p2pfl.learning.pytorch.bus import download, free_bytes, upload
@@ -162,7 +162,7 @@ class Mirrored:
             moves.append(values)
         return Move(np.concatenate(places), np.concatenate(moves))
 
-    def sketches(self, common: Vector, probes: Mapping[Matrix, Factor]) -> list[Sketch]:
+    def sketches(self, common: Vector, probes: Mapping[MatrixPlace, Factor]) -> list[Sketch]:
         """See `Trained`."""
         mirror = self._mirror_of(common)
         parts: list[Tensor] = []
@@ -214,7 +214,7 @@ class Mirrored:
         parts = as_tensor(values[: self.size]).split_with_sizes(self._sizes)
         return [one.to(self._device) for one in parts]
 
-    def _index_of(self, matrix: Matrix) -> int:
+    def _index_of(self, matrix: MatrixPlace) -> int:
         return next(overlaps(self._starts, [matrix.span]))[0]
 
 

@@ -13,7 +13,7 @@ from p2pfl.lockstep.rules.notes import Position
 
 
 @dataclass(slots=True)
-class Absences:
+class MissedRounds:
     """What the members have missed and not yet made up for, as one of them has seen it.
 
     Attributes:

@@ -17,7 +17,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from p2pfl.lockstep.rules.notes import Note, Plan, Seat, Term, Update
+from p2pfl.lockstep.rules.notes import RoundNote, RoundPlan, RoundSeat, RoundUpdate, Term
 
 _ROUND_STEPS = 5
 _LONG_ROUND_STEPS = 10
@@ -29,18 +29,18 @@ _FACTOR_MAX = 1000.0
 """An update at a far lower rate than the others' is mostly rounding error."""
 
 
-def make_plan(notes: Sequence[Note]) -> Plan:
+def make_plan(notes: Sequence[RoundNote]) -> RoundPlan:
     """The plan for these members; of the lengths that they ask for a round, the longest holds."""
     steps = [note.steps for note in notes]
     is_long = len(notes) <= 2 and max(steps) >= _LONG_RUN_STEPS
     usual = _LONG_ROUND_STEPS if is_long else _ROUND_STEPS
     round_steps = max(note.round_steps for note in notes) or usual
     rounds = min(-(-max(steps) // round_steps), *steps)
-    seats = sorted((Seat(n.node, n.name, n.steps) for n in notes), key=lambda seat: seat.node)
-    return Plan(max(note.run for note in notes), rounds, tuple(seats))
+    seats = sorted((RoundSeat(n.node, n.name, n.steps) for n in notes), key=lambda seat: seat.node)
+    return RoundPlan(max(note.run for note in notes), rounds, tuple(seats))
 
 
-def is_lopsided(plan: Plan) -> bool:
+def is_lopsided(plan: RoundPlan) -> bool:
     """Whether one step of a member pulls as hard as more than a long round of another."""
     steps = [seat.steps for seat in plan.seats]
     return max(steps) > _LONG_ROUND_STEPS * min(steps)
@@ -51,19 +51,21 @@ def steps_of_round(steps_left: int, rounds_left: int) -> int:
     return max((2 * steps_left + rounds_left) // (2 * rounds_left), 1)
 
 
-def total_factor(plan: Plan, last: Sequence[Term], *, adds: bool) -> float:
+def total_factor(plan: RoundPlan, last: Sequence[Term], *, adds: bool) -> float:
     """Estimate how many times the next round adds a change that all members make alike.
 
     Args:
         last: the terms of the previous round; without all of them, rates are taken to be equal.
     """
     if len(last) < len(plan.seats):
-        updates = (Update(b"", 0, seat.steps, seat.steps, sets_pace=True) for seat in plan.seats)
+        updates = (
+            RoundUpdate(b"", 0, seat.steps, seat.steps, sets_pace=True) for seat in plan.seats
+        )
         last = [Term(seat, update, is_stand_in=False) for seat, update in enumerate(updates)]
     return math.fsum(trained for trained, _ in factors(plan, last, adds=adds))
 
 
-def factors(plan: Plan, terms: Sequence[Term], *, adds: bool) -> list[tuple[float, float]]:
+def factors(plan: RoundPlan, terms: Sequence[Term], *, adds: bool) -> list[tuple[float, float]]:
     """For each term, the factor of its trained values and that of its running statistics."""
     count = len(plan.seats)
     round_steps = sum(seat.steps for seat in plan.seats) / (count * plan.rounds)

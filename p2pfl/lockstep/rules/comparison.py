@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from p2pfl.core.mismatch import Rate, unequal_rates, unequal_updates
-from p2pfl.lockstep.rules.notes import Plan, Term
+from p2pfl.lockstep.rules.notes import RoundPlan, Term
 
 _ROUNDING = 1.001
 _ROUNDS = 3
 """Updates must differ in so many rounds in a row, since one may hold an edit or a hard batch."""
 
 
-class Comparison:
+class RoundComparison:
     """Follows the rates and the updates of a run; see `core/mismatch.py`."""
 
     def __init__(self) -> None:
@@ -20,7 +20,7 @@ class Comparison:
         self._peaks: dict[int, float] = {}
         self._unequal_rounds = 0
 
-    def on_round(self, plan: Plan, terms: Sequence[Term], norms: Sequence[float]) -> list[str]:
+    def on_round(self, plan: RoundPlan, terms: Sequence[Term], norms: Sequence[float]) -> list[str]:
         """Take the terms with the norms of their updates, and return the new warnings."""
         rates, lengths = [], []
         for term, norm in zip(terms, norms, strict=True):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from p2pfl.core.results.seal import Candidate, IsSigned, Seal, Site, Unsigned, Why
 from p2pfl.core.wire.messages import AGE_MAX
-from p2pfl.lockstep.rules.notes import Note
+from p2pfl.lockstep.rules.notes import RoundNote
 from p2pfl.lockstep.rules.rounds import Rounds
 from p2pfl.support.units import count_text, list_text
 
@@ -81,21 +81,21 @@ class Ending:
         heirs = {note.node for seat in seats if (note := holders[seat]) is not None}
         return heirs | {plan.seats[seat].node for seat in seats}
 
-    def _seated(self) -> dict[int, Note | None]:
+    def _seated(self) -> dict[int, RoundNote | None]:
         """The seats that are not excused."""
         rounds = self.rounds
         holders = enumerate(rounds.holders())
         return {seat: note for seat, note in holders if not rounds.is_excused(seat, note)}
 
-    def _is_ready(self, note: Note | None) -> bool:
+    def _is_ready(self, note: RoundNote | None) -> bool:
         return note is not None and note.is_done and self.rounds.is_level(note)
 
-    def _lacks_seal(self, note: Note) -> bool:
+    def _lacks_seal(self, note: RoundNote) -> bool:
         plan = self.rounds.own.plan
         is_of_run = plan is not None and note.plan in (None, plan) and note.run <= plan.run
         return is_of_run and not note.is_sealed
 
-    def _level(self) -> list[Note]:
+    def _level(self) -> list[RoundNote]:
         rounds = self.rounds
         notes = {note.node: note for note in rounds.holders() if note and rounds.is_level(note)}
         return list((notes | {rounds.own.node: rounds.own}).values())
@@ -111,7 +111,7 @@ class Ending:
     def _newest(self) -> Candidate | None:
         return next(iter(self._candidates()), None)
 
-    def _signers(self) -> list[Note]:
+    def _signers(self) -> list[RoundNote]:
         own = self.rounds.own
         notes = {note.node: note for note in self._seated().values() if note} | {own.node: own}
         return [notes[node] for node in sorted(notes)]

@@ -31,7 +31,7 @@ _SERIAL_BITS = 32
 
 
 @frozen
-class Seat:
+class RoundSeat:
     """A member of a run, and the steps that it is to take."""
 
     node: NodeId
@@ -40,16 +40,16 @@ class Seat:
 
 
 @frozen
-class Plan:
+class RoundPlan:
     """The members of a run, sorted by id, and its number of rounds."""
 
     run: Age
     rounds: Age
-    seats: Annotated[tuple[Seat, ...], many(parsed(Seat), MEMBERS_MAX)]
+    seats: Annotated[tuple[RoundSeat, ...], many(parsed(RoundSeat), MEMBERS_MAX)]
 
 
 @frozen
-class Update:
+class RoundUpdate:
     """A member's work in one round.
 
     Attributes:
@@ -70,7 +70,7 @@ class Term:
     """An update in the sum of a round; a stand-in is the last one of a member that gave none."""
 
     seat: Count
-    update: Annotated[Update, parsed(Update)]
+    update: Annotated[RoundUpdate, parsed(RoundUpdate)]
     is_stand_in: Annotated[bool, flag]
 
 
@@ -95,7 +95,7 @@ class Position:
 
 
 @frozen
-class Note:
+class RoundNote:
     """The state of one member.
 
     Attributes:
@@ -135,8 +135,8 @@ class Note:
     settings: Annotated[bytes, packed(SETTINGS_BYTES_MAX)]
     run: Age
     position: Annotated[Position, parsed(Position)]
-    plan: Annotated[Plan | None, optional(parsed(Plan))] = None
-    offer: Annotated[Update | None, optional(parsed(Update))] = None
+    plan: Annotated[RoundPlan | None, optional(parsed(RoundPlan))] = None
+    offer: Annotated[RoundUpdate | None, optional(parsed(RoundUpdate))] = None
     wants: Annotated[bytes, raw(0, 32)] = b""
     is_done: Annotated[bool, flag] = False
     candidate: Annotated[Candidate | None, optional(parsed(Candidate))] = None
@@ -164,10 +164,10 @@ class Note:
         return self.plan is not None and self.position.round == self.plan.rounds
 
 
-_unpack = unpacker(Note)
+_unpack = unpacker(RoundNote)
 
 
-def unpack_note(data: bytes) -> Note:
+def unpack_note(data: bytes) -> RoundNote:
     """Parse an untrusted note.
 
     Raises:
@@ -192,7 +192,7 @@ def unpack_note(data: bytes) -> Note:
     return note
 
 
-class Board:
+class NoteBoard:
     """The newest note of every node that this one has heard of.
 
     Args:
@@ -213,7 +213,7 @@ class Board:
         is_signed: IsSigned | None,
         is_member: Callable[[str], bool],
     ) -> None:
-        self.notes: dict[str, Note] = {}
+        self.notes: dict[str, RoundNote] = {}
         self._me = me
         self._context = f"p2pfl-note-1 {swarm}\n".encode()
         self._sign = sign
@@ -221,7 +221,7 @@ class Board:
         self._is_member = is_member
         self._signed: dict[str, SignedNote] = {}
 
-    def publish(self, note: Note) -> None:
+    def publish(self, note: RoundNote) -> None:
         """Replace this node's note."""
         data = pack(note)
         proof = self._sign(self._context + data) if self._sign else b""

@@ -25,9 +25,9 @@ from p2pfl.core.parameters.settings import Settings, compare
 from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.wire.messages import AGE_MAX
 from p2pfl.errors import WireError
-from p2pfl.lockstep.rules.absences import Absences
+from p2pfl.lockstep.rules.absences import MissedRounds
 from p2pfl.lockstep.rules.arithmetic import make_plan
-from p2pfl.lockstep.rules.notes import Note, Plan, Position, Term, Update
+from p2pfl.lockstep.rules.notes import Position, RoundNote, RoundPlan, RoundUpdate, Term
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class Add:
 class Take:
     """Replace the model by that of this note, which is among the blobs, and call `on_taken`."""
 
-    note: Note
+    note: RoundNote
 
 
 class Rounds:
@@ -61,14 +61,14 @@ class Rounds:
         absences: who has been missing; the model from before that is among the blobs.
     """
 
-    def __init__(self, own: Note, blobs: Blobs, *, model_bytes: int, wait_s: float) -> None:
+    def __init__(self, own: RoundNote, blobs: Blobs, *, model_bytes: int, wait_s: float) -> None:
         self.own = own
-        self.others: dict[str, Note] = {}
+        self.others: dict[str, RoundNote] = {}
         self.present: Collection[str] = ()
         self.banned: Collection[str] = ()
         self.invalid: set[bytes] = set()
         self.has_skipped = False
-        self.absences = Absences()
+        self.absences = MissedRounds()
         self.wait_s = wait_s
         self._blobs = blobs
         self._model_bytes = model_bytes
@@ -81,7 +81,7 @@ class Rounds:
         if any(getattr(self.own, name) != value for name, value in changes.items()):
             self.own = replace(self.own, serial=self.own.serial + 1, **changes)
 
-    def observe(self, notes: Mapping[str, Note], present: Collection[str], now: float) -> None:
+    def observe(self, notes: Mapping[str, RoundNote], present: Collection[str], now: float) -> None:
         """Take the notes of all nodes as they are now."""
         self.others = {node: note for node, note in notes.items() if node != self.own.node}
         self.present = present
@@ -98,11 +98,11 @@ class Rounds:
 
     # --- who takes part --------------------------------------------------------------------------
 
-    def is_here(self, note: Note) -> bool:
+    def is_here(self, note: RoundNote) -> bool:
         """Whether its author is in the swarm now."""
         return note.node == self.own.node or note.node in self.present
 
-    def objection(self, note: Note) -> str:
+    def objection(self, note: RoundNote) -> str:
         """Why its author cannot train with this member; empty if it can."""
         own = self.own
         if note.members != own.members:
@@ -127,7 +127,7 @@ class Rounds:
                 )
         return _difference(own.settings, note.settings)
 
-    def gathered(self) -> list[Note]:
+    def gathered(self) -> list[RoundNote]:
         """Those who wait for a run, this member included; first the one whose model all take."""
         here = [note for note in self.others.values() if self.is_here(note)]
         free = [note for note in here if not (note.plan or note.wants or self.objection(note))]
@@ -136,7 +136,7 @@ class Rounds:
         is_told = all(note.loaded or note.position.age != 1 for note in notes)
         return sorted(notes, key=lambda one: (-one.position.age, -one.loaded * is_told, one.node))
 
-    def holders(self, plan: Plan | None = None) -> list[Note | None]:
+    def holders(self, plan: RoundPlan | None = None) -> list[RoundNote | None]:
         """The note of each seat; a member that has lost its identity comes back under its name."""
         plan = plan or self.own.plan
         if plan is None:
@@ -155,7 +155,7 @@ class Rounds:
             holders.append(note)
         return holders
 
-    def unseated(self) -> list[Note]:
+    def unseated(self) -> list[RoundNote]:
         """Those who are here and would fit, but for whom this member's run has no seat."""
         if self.own.plan is None:
             return []
@@ -163,14 +163,14 @@ class Rounds:
         here = [note for note in self.others.values() if self.is_here(note) and note not in holders]
         return [note for note in here if not (note.is_final or self.objection(note))]
 
-    def is_level(self, note: Note | None) -> bool:
+    def is_level(self, note: RoundNote | None) -> bool:
         """Whether a note is of this member's run, round and model."""
         if note is None or note.plan != self.own.plan:
             return False
         ours, theirs = self.own.position, note.position
         return (ours.round, ours.model) == (theirs.round, theirs.model)
 
-    def is_excused(self, seat: int, note: Note | None) -> bool:
+    def is_excused(self, seat: int, note: RoundNote | None) -> bool:
         """Whether nobody waits for a seat: its time is up, or it is away and has been left out."""
         if seat in self._excused or (note is not None and self._has_left(note)):
             return True
@@ -180,18 +180,18 @@ class Rounds:
         has_given = any(term.seat == seat and not term.is_stand_in for term in position.terms)
         return position.round > 0 and not has_given
 
-    def _has_left(self, note: Note) -> bool:
+    def _has_left(self, note: RoundNote) -> bool:
         """Its last update is still waited for while that can be fetched."""
         is_giving = self._offer_of(note) is not None and self.is_here(note)
         return note.has_left and note.plan == self.own.plan and not is_giving
 
-    def leader(self) -> Note | None:
+    def leader(self) -> RoundNote | None:
         """The member whose model this one has to reach; None if it has that."""
         notes = [note for note in self.others.values() if self._may_lead(note)]
         best = max([*notes, self.own], key=_rank)
         return None if best is self.own or self.is_level(best) else best
 
-    def _may_lead(self, note: Note) -> bool:
+    def _may_lead(self, note: RoundNote) -> bool:
         own = self.own
         if note.plan is None or note.plan.run < own.run or not self.is_here(note):
             return False
@@ -207,7 +207,7 @@ class Rounds:
 
     # --- a round ---------------------------------------------------------------------------------
 
-    def can_follow(self, leader: Note) -> bool:
+    def can_follow(self, leader: RoundNote) -> bool:
         """Whether adding its terms leads to its model."""
         ours, theirs = self.own.position, leader.position
         is_next = (theirs.round, theirs.base) == (ours.round + 1, ours.model)
@@ -277,7 +277,7 @@ class Rounds:
         self.has_skipped |= self.own.offer is None
         self.state(position=position, offer=None, wants=b"")
 
-    def on_taken(self, note: Note) -> None:
+    def on_taken(self, note: RoundNote) -> None:
         """The model is that of this note; an update of the same round is still of use."""
         own = self.own
         rounds = note.position.round - own.position.round
@@ -286,7 +286,7 @@ class Rounds:
         if note.plan != own.plan:
             self._excused.clear()
         if note.plan != own.plan or note.fallback_round:
-            self.absences = Absences()
+            self.absences = MissedRounds()
         self.absences.on_moved(own.position, note.position)
         self.state(plan=note.plan, position=note.position, fallback_round=note.fallback_round)
         self.state(offer=offer, wants=b"", programs=note.programs)
@@ -326,7 +326,7 @@ class Rounds:
         position = replace(own.position, age=before.age, model=before.model, steps_apart=0)
         return Take(replace(own, position=position, fallback_round=before.round))
 
-    def _reach(self, leader: Note) -> Add | Take | None:
+    def _reach(self, leader: RoundNote) -> Add | Take | None:
         theirs = leader.position
         if self.can_follow(leader):
             self.state(wants=b"")
@@ -348,24 +348,24 @@ class Rounds:
                 terms.append(Term(seat, last[seat], is_stand_in=True))
         return tuple(terms)
 
-    def _offer_of(self, note: Note | None) -> Update | None:
+    def _offer_of(self, note: RoundNote | None) -> RoundUpdate | None:
         return note.offer if note is not None and self.is_level(note) else None
 
-    def _has_delivered(self, note: Note | None) -> bool:
+    def _has_delivered(self, note: RoundNote | None) -> bool:
         if note is None or not self.is_level(note):
             return False
         if note.offer is None:
             return note.is_done
         return self._holds(note.offer) or not self._is_usable(note.offer)
 
-    def _is_usable(self, update: Update) -> bool:
+    def _is_usable(self, update: RoundUpdate) -> bool:
         return update.nbytes > 0 and update.digest not in self.invalid
 
-    def _holds(self, update: Update) -> bool:
+    def _holds(self, update: RoundUpdate) -> bool:
         return self._is_usable(update) and self._blobs.get(update.digest) is not None
 
 
-def _has_other_program(late: Note, running: Note) -> bool:
+def _has_other_program(late: RoundNote, running: RoundNote) -> bool:
     """Whether a member comes to a run that it has trained with another program."""
     if late.plan or not (late.program and running.plan and running.position.round):
         return False
@@ -374,7 +374,7 @@ def _has_other_program(late: Note, running: Note) -> bool:
     return bool(began) and began.isdisjoint({0, late.program})
 
 
-def _rank(note: Note) -> tuple[bool, int, int, int, int]:
+def _rank(note: RoundNote) -> tuple[bool, int, int, int, int]:
     """The most rounds lead, then a fallback, then the most steps, then the lowest id."""
     position, is_in_run = note.position, note.plan is not None
     return is_in_run, position.round, note.fallback_round, position.age, -int(note.node, 16)

@@ -26,10 +26,10 @@ from p2pfl.core.parameters.running_statistics import UNCORRECTED, StatisticsWatc
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.errors import ConfigError, LearnerError, LockstepError
 from p2pfl.lockstep import wording
-from p2pfl.lockstep.member import Member
+from p2pfl.lockstep.member import LockstepMember
 from p2pfl.lockstep.rules import coding
 from p2pfl.lockstep.rules.arithmetic import is_lopsided, steps_of_round, total_factor
-from p2pfl.lockstep.rules.notes import MEMBERS_MAX, Note
+from p2pfl.lockstep.rules.notes import MEMBERS_MAX, RoundNote
 from p2pfl.loop.background.learner import LoopLearner, kept_loss
 from p2pfl.loop.background.thread import POLL_S, REPEAT_S, SILENT_S, NodeThread
 from p2pfl.loop.lockstep.remainder import Remainder
@@ -175,7 +175,7 @@ class LockstepLoop(Loop):
         self._learner = learner
         self._quiet = quiet
         self._weights = cast("ModuleWeights", learner.weights)
-        self._member = cast(Member, thread.node.lockstep)
+        self._member = cast(LockstepMember, thread.node.lockstep)
         self._clock = thread.node.clock
         self._optimizers = [getattr(one, "optimizer", one) for one in share.optimizers]
         self._contract = learner.contract
@@ -322,7 +322,7 @@ class LockstepLoop(Loop):
                 raise partial_result(self._member.describe()["text"])
 
     @property
-    def _own(self) -> Note:
+    def _own(self) -> RoundNote:
         assert self._member.rounds is not None
         return self._member.rounds.own
 

@@ -17,7 +17,7 @@ import numpy as np
 import torch
 
 from p2pfl.core.parameters import Vector
-from p2pfl.epochs.rules.local.pieces import Pieces, Trained
+from p2pfl.epochs.rules.local.pieces import Pieces, TrainedWeights
 from p2pfl.epochs.rules.model.common import Move
 from p2pfl.learning.pytorch.device_copy import DeviceCopy, correct
 from p2pfl.learning.pytorch.mirror import Mirrored, add_product, can_mirror, lacking_bytes
@@ -56,7 +56,7 @@ class LentModule:
         return self._mirrored is not None or self._weights.is_flat
 
     @contextmanager
-    def lend(self, *, with_statistics: bool) -> Iterator[tuple[Trained, Vector]]:
+    def lend(self, *, with_statistics: bool) -> Iterator[tuple[TrainedWeights, Vector]]:
         """See `Weights`."""
         weights = self._weights
         with torch.inference_mode(False), weights.writing():

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from p2pfl.core.results.provenance import LATEST, SEALED, Provenance
-from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.phases import MemberPhase
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import NodeThread
@@ -147,7 +147,7 @@ class EpochsLoop:
     @property
     def end(self) -> End:
         """See `Loop`."""
-        if self.run.final is None and self.run.course.phase is not Phase.DONE:
+        if self.run.final is None and self.run.course.phase is not MemberPhase.DONE:
             return "unfinished" if self.run.course.has_begun else "none"
         return "partial" if self.run.sealer.departure.is_partial else "complete"
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.phases import MemberPhase
 from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.epochs.rules.plan.shortfall import NOTABLE
 from p2pfl.epochs.run import PlannedRun
@@ -76,7 +76,7 @@ class News:
         began, told = self._clock(), ""
         wait = self._run.meetings.wait if in_meeting else self._run.wait
         while not self.ask(partial(wait, condition, POLL_S)):
-            if self._run.course.phase is Phase.FAILED:
+            if self._run.course.phase is MemberPhase.FAILED:
                 raise RunError(self._run.course.last_words)
             if refusal := self._thread.node.experiments.refusal:
                 raise RunError(refusal)

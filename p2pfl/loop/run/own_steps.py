@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from p2pfl.core.results.provenance import LATEST, MEAN, SHARED
-from p2pfl.epochs.replication.handoff import Cycle
-from p2pfl.epochs.rules.model.snapshot import Snapshot
+from p2pfl.epochs.replication.handoff import StepReport
+from p2pfl.epochs.rules.model.snapshot import CommonSnapshot
 from p2pfl.epochs.run import PlannedRun
 from p2pfl.epochs.training.guard import CURE, LASTING, WildStepsError
 from p2pfl.epochs.training.sharing import Sharing
@@ -185,7 +185,7 @@ class OwnSteps:
         now = self._node.clock()
         if steps:
             rate = self._learner.schedule.rate
-            self._run.handoff.send(Cycle(steps, loss, now - self._cycle_began, rate))
+            self._run.handoff.send(StepReport(steps, loss, now - self._cycle_began, rate))
         self._cycle_began, self._cycle_due = now, now + _CYCLE_S
 
     # --- showing ---------------------------------------------------------------------------------
@@ -204,16 +204,16 @@ class OwnSteps:
             return self.model.held()
         return self.model.show(kept, self._set_aside, is_earlier=True)
 
-    def _show_common(self, snapshot: Snapshot | None) -> Any:
+    def _show_common(self, snapshot: CommonSnapshot | None) -> Any:
         if snapshot and (kept := self._thread.call(partial(self._common, snapshot), LOAD_S)):
             return self.model.show(kept, partial(self._set_aside, snapshot), is_earlier=False)
         return self.model.held()
 
-    async def _common(self, snapshot: Snapshot) -> Checkpoint:
+    async def _common(self, snapshot: CommonSnapshot) -> Checkpoint:
         keeper = self._thread.keeper
         return keeper.results.model(snapshot.weights, self._run.provenance(keeper.latest()))
 
-    def _set_aside(self, common: Snapshot | None = None) -> Aside:
+    def _set_aside(self, common: CommonSnapshot | None = None) -> Aside:
         self._end_cycle(is_thorough=True, with_moments=False)
         self.statistics.suspend()
         if common is None:
@@ -255,7 +255,7 @@ class OwnSteps:
                 self._thread.call(partial(member.roll_back, self.model.copy(), meeting), LOAD_S)
                 self.reload()
 
-    def show_met(self, snapshot: Snapshot) -> Any:
+    def show_met(self, snapshot: CommonSnapshot) -> Any:
         """As `show`, for the model of a meeting."""
         self._met.latest = snapshot.history
         if self.has_loaded():

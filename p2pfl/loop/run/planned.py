@@ -14,7 +14,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.provenance import SEALED, Provenance
 from p2pfl.core.results.seal import model_digest
 from p2pfl.epochs.rules.collectives.meetings import AFTER_END
-from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.phases import MemberPhase
 from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.epochs.run import PlannedRun
 from p2pfl.errors import RunError
@@ -165,7 +165,7 @@ class Lifecycle:
                 send()
             self.own.statistics.release()
             self.has_ended = True
-            self.news.wait(lambda: run.agreed_model() or self._course.phase is Phase.DONE)
+            self.news.wait(lambda: run.agreed_model() or self._course.phase is MemberPhase.DONE)
             self.load_agreed()
 
     def settle(self) -> None:
@@ -232,7 +232,7 @@ class Lifecycle:
         self.end(keeps_loaded=True)
         self.place.close(has_failed=False)
         run.allow_final_seal(self._reported)
-        self.news.wait(lambda: self._course.phase is Phase.DONE)
+        self.news.wait(lambda: self._course.phase is MemberPhase.DONE)
         final, last_words = run.final, self._course.last_words
         is_changed = self.digest() != self._written
         if is_changed and self.place.meetings and not self.has_late_steps:
@@ -265,7 +265,7 @@ class Lifecycle:
         """Send what is unsent, and go without asking for an end."""
         member = self.run.member
         self.place.close(has_failed=True)
-        if self._course.phase is Phase.FAILED:
+        if self._course.phase is MemberPhase.FAILED:
             return
         if sync and self._thread.is_running and self._course.has_begun:
             if not member.is_catching_up and self._settle(SYNC_TIMEOUT_S):

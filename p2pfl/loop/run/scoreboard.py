@@ -10,9 +10,9 @@ import logging
 import math
 from collections.abc import Sequence
 
-from p2pfl.epochs.rules.collectives.best import BestScores, Verdict
+from p2pfl.epochs.rules.collectives.best import BestScores, ScoreVerdict
 from p2pfl.epochs.rules.collectives.meetings import mean_of
-from p2pfl.epochs.rules.model.notes import Part, Standing
+from p2pfl.epochs.rules.model.notes import CallPart, Standing
 from p2pfl.errors import ConfigError
 from p2pfl.loop.run.counter import Counter
 from p2pfl.ports import Clock
@@ -68,13 +68,13 @@ class Scoreboard:
         seats = self._lifecycle.run.member.gossip.roster.seats
         return self.best.standing(overdue | {key for key in seats if seats[key].successor})
 
-    def on_mean(self, parts: Sequence[Part], names: dict[str, str], share: float) -> None:
+    def on_mean(self, parts: Sequence[CallPart], names: dict[str, str], share: float) -> None:
         """Take the parts of a mean at this share of the run, and all members' names by key."""
         earlier, before = self.best.members, self.absent
         never_meeting = self.skipping - self._has_scored.keys() - earlier
         self._is_late_alone = self._lacks_earlier_members(parts, names.keys() - never_meeting)
         if self._is_late_alone:
-            self.best.verdict = Verdict.IGNORED
+            self.best.verdict = ScoreVerdict.IGNORED
         else:
             self.best.on_mean(parts)
         self._note()
@@ -99,7 +99,7 @@ class Scoreboard:
                 printable(list_text(self.absent)),
             )
 
-    def _lacks_earlier_members(self, parts: Sequence[Part], meeting: set[str]) -> bool:
+    def _lacks_earlier_members(self, parts: Sequence[CallPart], meeting: set[str]) -> bool:
         """Whether only latecomers have scored, so that nobody here knows the run's best score."""
         missing = meeting - {part.member for part in parts} - set(self.standing().given_up)
         has_record = any(part.standing and part.standing.members for part in parts)
@@ -154,7 +154,7 @@ class Scoreboard:
         elif self.is_heeded and unscored:
             text = f"the best model was chosen without {list_text(unscored)}, and may fit only "
             text += "the others' data;"
-        elif self.is_heeded and self.best.verdict is Verdict.IGNORED:
+        elif self.is_heeded and self.best.verdict is ScoreVerdict.IGNORED:
             text = f"the last scores lacked {list_text(self.lacking)}, so the best model is from "
             text += "before that;"
         elif not self.is_heeded and self._newcomers:

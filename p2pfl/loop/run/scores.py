@@ -7,12 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from p2pfl.core.wire.fields import REAL_MAX, brief_repr
-from p2pfl.epochs.rules.model.notes import NAME_CHARS_MAX, SCORES_MAX, Part, Score
+from p2pfl.epochs.rules.model.notes import NAME_CHARS_MAX, SCORES_MAX, CallPart, GivenScore
 from p2pfl.errors import ConfigError
 from p2pfl.support.units import list_text
 
 
-def part_of(value: Any, rows: Any) -> Part:
+def part_of(value: Any, rows: Any) -> CallPart:
     """Return what a member brings to a mean, still without its key.
 
     Raises:
@@ -22,9 +22,9 @@ def part_of(value: Any, rows: Any) -> Part:
     if not 0 <= weight <= REAL_MAX:
         raise ConfigError(f"swarm.mean: rows is {weight:g}, expected a count >= 0")
     if not weight:
-        return Part("")
+        return CallPart("")
     if not isinstance(value, Mapping):
-        return Part("", rows=weight, scores=(Score(None, number_of("the value", value)),))
+        return CallPart("", rows=weight, scores=(GivenScore(None, number_of("the value", value)),))
     if len(value) > SCORES_MAX:
         raise ConfigError(f"swarm.mean: got {len(value):,} values, expected at most {SCORES_MAX:,}")
     for name in value:
@@ -33,8 +33,8 @@ def part_of(value: Any, rows: Any) -> Part:
                 f"swarm.mean: a key is {brief_repr(name)}, expected a printable string of at most "
                 f"{NAME_CHARS_MAX} characters"
             )
-    scores = tuple(Score(name, number_of(repr(name), one)) for name, one in value.items())
-    return Part("", rows=weight, scores=scores)
+    scores = tuple(GivenScore(name, number_of(repr(name), one)) for name, one in value.items())
+    return CallPart("", rows=weight, scores=scores)
 
 
 def number_of(name: str, value: Any, call: str = "mean") -> float:
@@ -64,7 +64,7 @@ def shaped_as(value: Any, means: Mapping[str | None, float]) -> float | dict[str
     return dict.fromkeys(value or (), math.nan) | named if is_dict else means.get(None, math.nan)
 
 
-def faults_of(parts: Sequence[Part], names: Mapping[str, str]) -> Iterator[str]:
+def faults_of(parts: Sequence[CallPart], names: Mapping[str, str]) -> Iterator[str]:
     """Say what a script should know of a mean, given the members' names by key."""
     with_rows = [part for part in parts if part.rows]
     if not with_rows:

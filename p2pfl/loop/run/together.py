@@ -19,11 +19,11 @@ from typing import Any
 
 from p2pfl.epochs.members.meetings import holding
 from p2pfl.epochs.rules.collectives.meetings import Gathering, mean_of
-from p2pfl.epochs.rules.model.notes import Part
+from p2pfl.epochs.rules.model.notes import CallPart
 from p2pfl.epochs.rules.model.records import pack
-from p2pfl.epochs.rules.model.snapshot import Snapshot
+from p2pfl.epochs.rules.model.snapshot import CommonSnapshot
 from p2pfl.epochs.rules.model.update import Stream
-from p2pfl.epochs.rules.plan.phases import Phase
+from p2pfl.epochs.rules.plan.phases import MemberPhase
 from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.thread import NodeThread
@@ -129,7 +129,7 @@ class Together:
         elif lifecycle.has_late_steps and not run.member.is_alone:
             lifecycle.load_agreed()
         kept = lifecycle.digest() if lifecycle.has_ended or lifecycle.own.has_loaded() else b""
-        own = Part(self._me, run.value, self._place.meetings, lifecycle.own.norm_batches, kept)
+        own = CallPart(self._me, run.value, self._place.meetings, lifecycle.own.norm_batches, kept)
         arrival = self._call(None, own)
         if len(arrival.parts) > 1 and not any(part.origin for part in (own, *arrival.parts)):
             lifecycle.own.statistics.average_with([part.member for part in arrival.parts])
@@ -167,7 +167,7 @@ class Together:
             lifecycle.news.warn_once(_MISSED)
         return lifecycle.own.show_met(snapshot)
 
-    def _agree_on_model(self) -> Snapshot | None:
+    def _agree_on_model(self) -> CommonSnapshot | None:
         for _ in range(_HOLDS):
             snapshot = self._hold()
             if snapshot is None or self._members == [self._me] or self._place.was_left_out:
@@ -179,7 +179,7 @@ class Together:
             self._lifecycle.settle()
         return snapshot
 
-    def _hold(self) -> Snapshot | None:
+    def _hold(self) -> CommonSnapshot | None:
         """Return the model with the updates of all members here; None if the run ends first."""
         lifecycle, meetings = self._lifecycle, self._meetings
         own = lifecycle.news.ask(meetings.hold)._replace(is_ending=self._is_ending)
@@ -203,11 +203,11 @@ class Together:
         self.has_same_model = parts == (own,) or (can_be_same and snapshot.history.counts == counts)
         return snapshot
 
-    def mean(self, own: Part) -> dict[str | None, float]:
+    def mean(self, own: CallPart) -> dict[str | None, float]:
         """Pool this member's scores with the others', and return the means by name."""
         local = own._replace(member=self._me)
         if is_withheld := own.rows and self._thread.node.config.hides_test_results:
-            own = Part(self._me)
+            own = CallPart(self._me)
         standing = self.scoreboard.standing() if self.has_same_model else None
         if standing and self._thread.node.config.hides_test_results:
             standing = standing._replace(lowest=())  # `is_best` may have got its own score
@@ -229,18 +229,18 @@ class Together:
             self._lifecycle.news.warn_once(f"swarm.mean: {fault}")
         share, means = min(point if point <= DONE else self._run.value, DONE) / DONE, mean_of(parts)
         if self._place.was_left_out:
-            parts = (*(part for part in parts if part.member != self._me), Part(self._me))
+            parts = (*(part for part in parts if part.member != self._me), CallPart(self._me))
         self.scoreboard.on_mean(parts, names, share)
         self._thread.post(
             partial(self._run.scores.record, share, published, self.scoreboard.absent)
         )
         return means
 
-    def _call(self, members: Collection[str] | None, own: Part) -> Gathering:
+    def _call(self, members: Collection[str] | None, own: CallPart) -> Gathering:
         """Bring a part to the script's next call, and wait for those of the others."""
         news, run = self._lifecycle.news, self._run
         gathering = news.ask(partial(self._meetings.call, self._place.call, members, own))
-        news.wait(lambda: gathering.parts or run.course.phase is Phase.DONE, in_meeting=True)
+        news.wait(lambda: gathering.parts or run.course.phase is MemberPhase.DONE, in_meeting=True)
         gathering.parts = gathering.parts or (own,)
         self._place.after_call()
         self._members = [part.member for part in gathering.parts]

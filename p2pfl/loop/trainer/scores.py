@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from p2pfl.epochs.rules.collectives.best import Verdict
-from p2pfl.epochs.rules.model.notes import Part
+from p2pfl.epochs.rules.collectives.best import ScoreVerdict
+from p2pfl.epochs.rules.model.notes import CallPart
 from p2pfl.loop.run.scores import part_of
 from p2pfl.loop.run.together import Together
 
@@ -40,14 +40,14 @@ class TrainerScores:
             own = own._replace(scores=tuple(weighted))
         means = self._together.mean(own)
         self._together.scoreboard.is_heeded = True
-        self.may_decide = self._best.verdict is not Verdict.IGNORED
-        if self._best.verdict is Verdict.VOIDS_EARLIER:
+        self.may_decide = self._best.verdict is not ScoreVerdict.IGNORED
+        if self._best.verdict is ScoreVerdict.VOIDS_EARLIER:
             self.forget_best()
         return {**scores, **{name: mean for name, mean in means.items() if name is not None}}
 
     def on_own_score(self) -> None:
         """Take note of a score before any other member has come, which a newcomer will void."""
-        self._best.on_mean([Part(self._me, standing=self._best.standing(()))])
+        self._best.on_mean([CallPart(self._me, standing=self._best.standing(()))])
 
 
 def worst_score(mode: str) -> float:

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from p2pfl.core.membership.directory import EXTENSION, MAX_ENTRIES, Directory, Entry
+from p2pfl.core.membership.directory import EXTENSION, MAX_ENTRIES, Directory, DirectoryEntry
 from p2pfl.core.membership.failure_detector import URGENT_PROBES
 from p2pfl.core.membership.members import ALIVE, DEAD
 from p2pfl.core.wire.messages import Body, Packet, Probe, Reason, Rumour
@@ -147,10 +147,14 @@ class Overlay:
             entry = directory.find(one.node)
             if one.status is DEAD:
                 if entry and one.node in members.kept and not members.is_vouched_for(one.node):
-                    directory.add(Entry(one.node, *one.version, True, entry.name, entry.address))
+                    directory.add(
+                        DirectoryEntry(one.node, *one.version, True, entry.name, entry.address)
+                    )
             elif one.name and (not entry or (entry.incarnation, entry.refutation) < one.version):
                 with suppress(WireError):
-                    directory.add(Entry(one.node, *one.version, False, one.name, one.addresses[0]))
+                    directory.add(
+                        DirectoryEntry(one.node, *one.version, False, one.name, one.addresses[0])
+                    )
         if (own := directory.find(rpc.me)) is not None and own.is_dead:
             rpc.recorder.members(members.on_rumours([_rumour(own)], "", rpc.clock()))
 
@@ -262,7 +266,9 @@ class Overlay:
             is_leaving = any(one.node == peer and one.status is DEAD for one in packet.rumours)
             version = packet.incarnation, packet.refutation
             with suppress(WireError):
-                directory.add(Entry(peer, *version, is_leaving, packet.name, packet.address))
+                directory.add(
+                    DirectoryEntry(peer, *version, is_leaving, packet.name, packet.address)
+                )
             self._replies = {peer: self._merge(peer, message)}
 
     def extensions_for(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
@@ -271,6 +277,6 @@ class Overlay:
         return {EXTENSION: reply} if reply else {}
 
 
-def _rumour(entry: Entry) -> Rumour:
+def _rumour(entry: DirectoryEntry) -> Rumour:
     status = DEAD if entry.is_dead else ALIVE
     return Rumour(entry.node, (entry.address,), status, entry.incarnation, entry.refutation)

@@ -44,7 +44,7 @@ _PAUSE_KEPT = 0.8
 _CHANGES_KEPT = 64
 
 
-class Change(NamedTuple):
+class MemberChange(NamedTuple):
     """A member has joined, or else it has left."""
 
     at: float
@@ -65,7 +65,7 @@ class Advance(NamedTuple):
 
 
 @dataclass(slots=True)
-class Member:
+class RecordedMember:
     """What is known of one node.
 
     Attributes:
@@ -119,7 +119,7 @@ class MemberRecord:
         self, me: str, peers: PeerTable, is_banned: Callable[[str], bool], limit: int, now: float
     ) -> None:
         self.me, self._is_banned = me, is_banned
-        self.known = {me: Member("", now)}
+        self.known = {me: RecordedMember("", now)}
         self.here = {me}
         self.training: set[str] = set()
         self.lagging: Collection[str] = ()
@@ -128,7 +128,7 @@ class MemberRecord:
         self.excluded: tuple[str, ...] = ()
         self.retirements: dict[str, Retirement] = {}
         self.denials: dict[str, Denial] = {}
-        self.changes: deque[Change] = deque(maxlen=_CHANGES_KEPT)
+        self.changes: deque[MemberChange] = deque(maxlen=_CHANGES_KEPT)
         self.has_grown = False
         self.crowded_out: set[str] = set()
         self.run = 1
@@ -139,9 +139,11 @@ class MemberRecord:
         self._stalled_before = -math.inf
         self._usual_speeds: Mapping[str, float] = {}  # of the slow
 
-    def member(self, node: str) -> Member:
+    def member(self, node: str) -> RecordedMember:
         """Return the entry of a node, which may be a new one."""
-        return self.known.get(node) or self.known.setdefault(node, Member("", self._began_at))
+        return self.known.get(node) or self.known.setdefault(
+            node, RecordedMember("", self._began_at)
+        )
 
     def retired(self) -> dict[str, str]:
         """Return the names by id of the retired; one that seems to be here is still waited for."""
@@ -198,7 +200,7 @@ class MemberRecord:
                 self.training.add(node)
             one.was_missed |= node not in self.here
             if peer.is_member != self._is_live.get(node, node == self.me):
-                self.changes.append(Change(now, node, one.name, peer.is_member))
+                self.changes.append(MemberChange(now, node, one.name, peer.is_member))
                 self.has_grown |= peer.is_member
         was_live, self._is_live = self._is_live, {peer.node: peer.is_member for peer in peers}
         self._forget(was_live)
@@ -212,7 +214,7 @@ class MemberRecord:
             if change.node == node:
                 self.changes[place] = change._replace(name=name)
 
-    def _count(self, peer: Peer, one: Member, now: float) -> Advance:
+    def _count(self, peer: Peer, one: RecordedMember, now: float) -> Advance:
         before = one.steps if peer.node in self._is_live else None
         advance = Advance(peer, before, one.counted_at if one.was_missed else None)
         if not one.was_missed:
@@ -220,7 +222,7 @@ class MemberRecord:
         one.steps, one.counted_at, one.was_missed = peer.steps, now, False
         return advance
 
-    def _on_trained(self, node: str, one: Member, now: float, today: float) -> None:
+    def _on_trained(self, node: str, one: RecordedMember, now: float, today: float) -> None:
         if node == self.me:  # after a common rest, a peer has until this node's second cycle
             self._stalled_before = one.trained_at - STALLED_S
         if one.joined_at is None:

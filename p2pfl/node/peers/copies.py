@@ -36,7 +36,7 @@ class _Refused:
         return self.calls >= _CALLS_MIN and self.last_at - self.first_at >= _LASTING_S
 
 
-class Copies:
+class DuplicateNodes:
     """The processes that this node refuses because it knows another with their id."""
 
     def __init__(self) -> None:

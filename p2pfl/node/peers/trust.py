@@ -31,7 +31,7 @@ from p2pfl.core.trust import (
 )
 from p2pfl.core.wire.messages import Packet, Reason, Revocation, SignedDigest
 from p2pfl.gossip.rules.exchange import GossipState
-from p2pfl.node.peers.copies import Copies
+from p2pfl.node.peers.copies import DuplicateNodes
 from p2pfl.node.peers.incompatible import named
 from p2pfl.ports import Clock, Executor, RevocationList, Signer
 from p2pfl.runtime.recorder import Recorder
@@ -105,7 +105,7 @@ class Trust:
     )
     denied: dict[str, Revocation] = field(default_factory=dict)
     denied_by: dict[str, str] = field(default_factory=dict)
-    copies: Copies = field(default_factory=Copies)
+    copies: DuplicateNodes = field(default_factory=DuplicateNodes)
     certificate: Validity | None = None
     _only_shut_out: set[str] = field(default_factory=set)
     """Those of `denied` that are neither revoked nor on the local deny list."""

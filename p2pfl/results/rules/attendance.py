@@ -18,7 +18,7 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.provenance import DAY_S
 from p2pfl.core.results.seal import SITES_MAX, Seal
 from p2pfl.node.members.namesakes import replaced_members
-from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.ledger import StatementLedger
 from p2pfl.results.rules.roster import Roster, roll_call
 from p2pfl.results.rules.silence import Silence
 from p2pfl.support.wall_clock import elapsed_s
@@ -45,7 +45,7 @@ class RunAttendance:
 
     def __init__(
         self,
-        ledger: Ledger,
+        ledger: StatementLedger,
         peers: PeerTable,
         listed: tuple[str, ...],
         is_excluded: Callable[[str], bool],

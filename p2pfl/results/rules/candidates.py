@@ -22,7 +22,7 @@ from p2pfl.core.results.seal import (
     Why,
 )
 from p2pfl.results.rules.attendance import RunAttendance
-from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.ledger import StatementLedger
 from p2pfl.support.units import list_text
 from p2pfl.support.wall_clock import TOLERANCE_S, is_set
 
@@ -30,7 +30,7 @@ from p2pfl.support.wall_clock import TOLERANCE_S, is_set
 class Candidates:
     """Remembers what only the proposer knows of its newest candidate."""
 
-    def __init__(self, ledger: Ledger, attendance: RunAttendance) -> None:
+    def __init__(self, ledger: StatementLedger, attendance: RunAttendance) -> None:
         self._ledger = ledger
         self._attendance = attendance
         self._facts: tuple[Fact, ...] = ()

@@ -6,7 +6,7 @@ import math
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.results.seal import SITES_MAX, Candidate, Seal
-from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.ledger import StatementLedger
 from p2pfl.results.rules.statement import Answer
 
 _SEALS_REMEMBERED = 4 * SITES_MAX
@@ -22,7 +22,7 @@ class KnownSeals:
         number: the highest of the candidates that were sealed.
     """
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: StatementLedger) -> None:
         self.current: list[Seal] = []
         self.best: Seal | None = None
         self.final: Seal | None = None

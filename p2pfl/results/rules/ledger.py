@@ -26,7 +26,7 @@ _NOBODY = ""
 
 
 @dataclass(kw_only=True)
-class Ledger:
+class StatementLedger:
     """One node's view of the statements.
 
     Attributes:

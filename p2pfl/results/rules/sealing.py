@@ -24,7 +24,7 @@ from p2pfl.core.results.seal import SITES_MAX, Candidate, Fact, Seal, Site
 from p2pfl.results.rules.attendance import RunAttendance
 from p2pfl.results.rules.ends import Ends
 from p2pfl.results.rules.known_seals import KnownSeals
-from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.ledger import StatementLedger
 from p2pfl.results.rules.pace import SealPace
 from p2pfl.results.rules.phases import SIGNS, Condition, Phase, advance
 from p2pfl.results.rules.plateau import Plateau
@@ -130,7 +130,12 @@ class Sealing:
     """
 
     def __init__(
-        self, ledger: Ledger, peers: PeerTable, terms: Terms, situation: Situation, result_at: float
+        self,
+        ledger: StatementLedger,
+        peers: PeerTable,
+        terms: Terms,
+        situation: Situation,
+        result_at: float,
     ) -> None:
         self.terms = terms
         self.situation = situation

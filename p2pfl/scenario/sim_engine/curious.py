@@ -25,7 +25,7 @@ from p2pfl.core.codecs import encode
 from p2pfl.core.exchange.mixing import Mixing, finish
 from p2pfl.core.parameters import Vector
 from p2pfl.core.wire.messages import AGE_MAX, Body, Busy, CatchUp, Exchange, Flow, Packet
-from p2pfl.epochs.members.member import Member
+from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.update import Change
 from p2pfl.epochs.run import PlannedRun
@@ -107,7 +107,7 @@ class Curious:
             list(seen.momentum.learn(model, 1.0, steps - seen.steps, True, _norm(delta)))
         self._seen[address] = _Seen(model, model + flow, steps, seen.momentum)
 
-    def read_updates(self, member: Member) -> None:
+    def read_updates(self, member: EpochsMember) -> None:
         """Read every update that reaches an attacker in a run by epochs."""
         put = member.inbox.put
 

@@ -13,7 +13,7 @@ from p2pfl.core.parameters.parts import Part, bitmap_of, unit_of, units_in
 from p2pfl.core.wire import wire
 from p2pfl.core.wire.messages import Busy, Cancelled, Flow, Model, Packet, Reason
 from p2pfl.errors import WireError
-from p2pfl.gossip.rules.exchange.catch_up import Transfer
+from p2pfl.gossip.rules.exchange.catch_up import Fetching
 from tests.core.world import gossip_state, initiate, normal, respond, settle, sum64
 
 
@@ -186,7 +186,7 @@ def test_a_part_is_not_mixed_into_a_much_younger_model_which_is_told_to_download
 
 def test_a_node_that_downloads_mixes_nothing():
     i, j = gossip_state(normal(512)), gossip_state(normal(512, 1))
-    with j.catching_up.fetching(Transfer.DOWNLOAD):
+    with j.catching_up.fetching(Fetching.DOWNLOAD):
         assert not j.can_initiate()
         assert isinstance(respond(j, initiate(i, "j", 0.0, "near")[1])[0], Busy)
 

@@ -9,7 +9,7 @@ import pytest
 from p2pfl.config import GossipConfig, LimitsConfig
 from p2pfl.core.codecs import LOW_RANK, Encoded, round_trip_nbytes
 from p2pfl.core.links.cpu_load import Load, LoadMeter, claimed_load
-from p2pfl.core.links.links import Basis, Choice, PeerTimes, slow_bytes_per_s
+from p2pfl.core.links.links import Basis, ExchangeChoice, PeerTimes, slow_bytes_per_s
 from p2pfl.gossip.rules.links.link_policy import LinkPolicy
 
 IDLE = Load(0.0, 1.0)
@@ -54,7 +54,7 @@ def test_a_busy_processor_at_either_end_is_not_taken_for_a_slow_link(size, loads
 @pytest.mark.parametrize(("load", "stalled_s"), [(BUSY, 0.0), (Load(), 0.9)])
 def test_a_first_exchange_of_low_rank_that_was_held_up_gives_the_link_no_rate(load, stalled_s):
     link = Link(20_000_000, load, load)
-    link.times.of("peer").choice = Choice(LOW_RANK, 1.0, Basis.LINK_RATE, 0.1, 12)
+    link.times.of("peer").choice = ExchangeChoice(LOW_RANK, 1.0, Basis.LINK_RATE, 0.1, 12)
     link.policy.on_budgeted("peer", 150_000, 1.0, stalled_s)
     assert link.times.rate("peer") == math.inf
     assert link.policy.choose("peer", 0.2, None).codec == "float32"

@@ -6,12 +6,14 @@ import msgpack
 import numpy as np
 import pytest
 
-from p2pfl.core.membership.directory import Directory, Entry
+from p2pfl.core.membership.directory import Directory, DirectoryEntry
 from p2pfl.errors import WireError
 
 
 def entry(number, **changes):
-    return replace(Entry(f"{number:032x}", 1, 0, False, f"n{number}", "127.0.0.1:4000"), **changes)
+    return replace(
+        DirectoryEntry(f"{number:032x}", 1, 0, False, f"n{number}", "127.0.0.1:4000"), **changes
+    )
 
 
 def holding(entries, banned=frozenset(), **options):

@@ -5,12 +5,12 @@ import numpy as np
 from p2pfl.epochs.rules.local.author import Author
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.records import pack
-from p2pfl.epochs.rules.model.replica import Replica
+from p2pfl.epochs.rules.model.replica import CommonReplica
 from p2pfl.epochs.rules.model.snapshot import History, digest_of
-from p2pfl.epochs.rules.model.update import Change, Entry, pack_update
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.model.update import Change, LogEntry, pack_update
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.epochs.rules.network.link import unpack_message
-from p2pfl.epochs.rules.plan.seats import Roster, Seat
+from p2pfl.epochs.rules.plan.seats import Seat, SeatTable
 
 NO_STATISTICS = np.empty(0, np.float32)
 
@@ -29,13 +29,13 @@ class Member:
         self.id, self.starts = f"{number:08x}", 0
         self.rng = np.random.default_rng(number)
         history = History(digest_of(weights.tobytes()), 0, 0, ())
-        self.start(finish(Replica(history, weights).freezing(np.empty_like(weights))))
+        self.start(finish(CommonReplica(history, weights).freezing(np.empty_like(weights))))
 
     def start(self, saved):
         self.saved, self.starts = saved, self.starts + 1
-        self.replica = Replica(saved.history, saved.weights.copy(), saved.carry)
-        roster = Roster([Seat(self.id, self.starts, "", self.id, 1, 100)])
-        self.gossip = Gossip(self.id, self.starts, self.replica, roster, self.room)
+        self.replica = CommonReplica(saved.history, saved.weights.copy(), saved.carry)
+        roster = SeatTable([Seat(self.id, self.starts, "", self.id, 1, 100)])
+        self.gossip = UpdateSpreader(self.id, self.starts, self.replica, roster, self.room)
         self.gossip.run, self.downloads, self.compared = 1, 0, None
         self.load()
 
@@ -55,7 +55,7 @@ class Member:
         self.z += self.rng.normal(0, scale, self.z.size).astype(np.float32)
         content, move = self.author.take(Pieces([self.z]), self.replica.weights, count, 0.4)
         number = self.replica.log.counts.get(self.gossip.stream, 0) + 1
-        entry = Entry(*self.gossip.stream, number, 1, 100, number)
+        entry = LogEntry(*self.gossip.stream, number, 1, 100, number)
         data = pack_update(entry, content)
         self.gossip.publish(Change(entry, move, NO_STATISTICS, b""), data, now)
         self.replica.add_next()

@@ -4,17 +4,24 @@ from dataclasses import replace
 
 import pytest
 
-from p2pfl.epochs.rules.model.notes import Answer, Call, Note, Part, Proposal, Score
+from p2pfl.epochs.rules.model.notes import (
+    Call,
+    CallAnswer,
+    CallPart,
+    CallProposal,
+    GivenScore,
+    Note,
+)
 from p2pfl.epochs.rules.model.records import pack, unpacker
 from p2pfl.epochs.rules.model.update import (
     BatchStatistics,
     Content,
-    Entry,
+    LogEntry,
     pack_update,
     unpack_update,
 )
 from p2pfl.epochs.rules.network.authorship import Authorship
-from p2pfl.epochs.rules.plan.seats import Roster, Seat
+from p2pfl.epochs.rules.plan.seats import Seat, SeatTable
 from p2pfl.errors import WireError
 from p2pfl.lan.credentials.keys import NodeKey
 
@@ -31,7 +38,7 @@ class Site:
             is_signed=NodeKey.is_signed,
             is_present=self.present.__contains__,
         )
-        self.roster = Roster([Seat(key.node, 1, "", name, 5, 20, at_least=1)])
+        self.roster = SeatTable([Seat(key.node, 1, "", name, 5, 20, at_least=1)])
         (self.seat,) = self.seats()
         self.key = self.seat.key
 
@@ -44,11 +51,11 @@ class Site:
         return self.roster.seats
 
     def update(self, author=None, note=None):
-        data = pack_update(Entry(author or self.key, 1, 1), Content(note=note))
+        data = pack_update(LogEntry(author or self.key, 1, 1), Content(note=note))
         return unpack_update(self.authorship.signed_update(RUN, ORIGIN, data))
 
     def part(self, member=None, call=CALL):
-        part = Part(member or self.key, rows=10, scores=(Score("loss", float("nan")),))
+        part = CallPart(member or self.key, rows=10, scores=(GivenScore("loss", float("nan")),))
         return self.authorship.signed_part(RUN, call, part)
 
     def can_take(self, update, run=RUN, origin=ORIGIN):
@@ -68,7 +75,9 @@ def refused():
 
 def test_batch_statistics_are_signed_apart_so_that_an_older_node_can_check_the_rest(sites):
     a, b, _ = sites
-    data = pack_update(Entry(b.key, 1, 1), Content(), BatchStatistics(0, 20, b"true", means=b"too"))
+    data = pack_update(
+        LogEntry(b.key, 1, 1), Content(), BatchStatistics(0, 20, b"true", means=b"too")
+    )
     update = unpack_update(b.authorship.signed_update(RUN, ORIGIN, data))
     assert a.can_take(update)
     assert a.can_take(unpack_update(pack(update[:3])))
@@ -86,7 +95,7 @@ def test_an_update_needs_its_authors_seat_and_signature(sites):
     for update in (
         c.update(author=b.key),
         b.update()._replace(proof=b""),
-        b.update()._replace(entry=Entry(b.key, 1, 2)),
+        b.update()._replace(entry=LogEntry(b.key, 1, 2)),
         b.update()._replace(content=Content(moments=b"1")),
     ):
         with refused():
@@ -107,7 +116,7 @@ def test_nothing_can_be_replayed_in_another_run_model_or_swarm(sites):
 
 def test_a_member_can_repeat_only_the_scores_that_another_has_given(sites):
     def answer(*parts):
-        return c.update(note=Note(answer=Answer(CALL, parts, was_away=False, has_ended=False)))
+        return c.update(note=Note(answer=CallAnswer(CALL, parts, was_away=False, has_ended=False)))
 
     a, b, c = sites
     assert a.can_take(answer(b.part(), c.part()))
@@ -117,7 +126,7 @@ def test_a_member_can_repeat_only_the_scores_that_another_has_given(sites):
     with pytest.raises(WireError, match="two parts of one member"):
         a.can_take(answer(b.part(), b.part()))
     with refused():  # or whoever repeated it would be blamed
-        a.can_take(c.update(note=Note(Proposal(CALL, (), Part(c.key)))))
+        a.can_take(c.update(note=Note(CallProposal(CALL, (), CallPart(c.key)))))
 
 
 def test_only_its_member_changes_a_seat(sites):

@@ -13,13 +13,13 @@ from p2pfl.epochs.rules.local.author import Author
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model import coding
 from p2pfl.epochs.rules.model.common import NO_MOVE, UNIT, CommonModel, Move
-from p2pfl.epochs.rules.model.products import STEPS, Matrix, Product, matrices_of
-from p2pfl.epochs.rules.model.update import Content, Entry, pack_update
+from p2pfl.epochs.rules.model.products import STEPS, MatrixPlace, Product, matrices_of
+from p2pfl.epochs.rules.model.update import Content, LogEntry, pack_update
 from p2pfl.errors import LearnerError, TaskError, WireError
 from tests.epochs.rules.swarm import Member
 from tests.fuzz.updates import UPDATES
 
-MATRIX, SIZE = Matrix(50, 300, 256), 77_000
+MATRIX, SIZE = MatrixPlace(50, 300, 256), 77_000
 
 
 def noise(*shape, seed=0):
@@ -54,7 +54,9 @@ def test_few_directions_carry_what_single_values_of_the_same_bytes_cannot():
 
 
 def test_matrices_take_turns_until_all_has_arrived():
-    member = Member(1, np.zeros(2100, np.float32), [Matrix(0, 32, 32), Matrix(1050, 32, 32)])
+    member = Member(
+        1, np.zeros(2100, np.float32), [MatrixPlace(0, 32, 32), MatrixPlace(1050, 32, 32)]
+    )
     member.z += (moved := noise(2100) / 100)
     for _ in range(150):
         member.step(0, scale=0)
@@ -65,13 +67,13 @@ def test_matrices_take_turns_until_all_has_arrived():
 def test_a_tall_matrix_of_which_few_rows_move_keeps_single_values(rows_moved, products):
     z = noise(64_000) / 100
     z[32 * rows_moved :] *= 1e-3  # weight decay
-    assert len(take(z, 3000, [Matrix(0, 2000, 32)])[1].products) == products
+    assert len(take(z, 3000, [MatrixPlace(0, 2000, 32)])[1].products) == products
 
 
 def test_kernels_are_folded_in_either_order_and_thin_arrays_or_small_models_left_out():
     shapes = (64, 32, 3, 3), (3, 3, 32, 64), (8, 4096), (9000,), ()
     layout = Layout(tuple(Array(str(shape), shape) for shape in shapes))
-    assert matrices_of(layout) == (Matrix(0, 64, 288), Matrix(18_432, 288, 64))
+    assert matrices_of(layout) == (MatrixPlace(0, 64, 288), MatrixPlace(18_432, 288, 64))
     assert not matrices_of(Layout((Array("small", (100, 100)),)))
 
 
@@ -141,7 +143,7 @@ BAD = {
 
 @pytest.mark.parametrize("sentence", BAD)
 def test_malformed_factors_are_refused_and_change_nothing(sentence):
-    replica, entry = Member(1, np.ones(SIZE, np.float32)).replica, Entry("000000aa", 1, 1)
+    replica, entry = Member(1, np.ones(SIZE, np.float32)).replica, LogEntry("000000aa", 1, 1)
     with pytest.raises(WireError, match=sentence):
         replica.receive(pack_update(entry, Content(factors=BAD[sentence])))
     assert not (replica.waiting or replica.log.counts)
@@ -150,7 +152,7 @@ def test_malformed_factors_are_refused_and_change_nothing(sentence):
 
 def test_a_member_takes_only_its_own_shapes_and_nobody_takes_huge_factors():
     with pytest.raises(WireError, match="no further matrix"):
-        coding.unpack_products(GOOD, SIZE, {Matrix(50, 256, 300)})
+        coding.unpack_products(GOOD, SIZE, {MatrixPlace(50, 256, 300)})
     with pytest.raises(WireError, match="its factors have"):
         coding.unpack_products(stated(0, 1 << 20, 128, 128), 1 << 30, None)
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfl.epochs.rules.model import log
-from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.epochs.rules.model.records import pack
 from p2pfl.epochs.rules.model.snapshot import PIECE_VALUES
 from p2pfl.epochs.rules.network import lag
@@ -24,7 +24,7 @@ def first_weights(seed=0, size=300):
 
 @pytest.mark.parametrize("seed", seeds(quick=1, slow=1, extended=10))
 @pytest.mark.parametrize(
-    "matrices", [(), pytest.param([Matrix(7, 32, 33)], marks=pytest.mark.slow)]
+    "matrices", [(), pytest.param([MatrixPlace(7, 32, 33)], marks=pytest.mark.slow)]
 )
 def test_equal_updates_mean_equal_bits_under_any_faults(seed, matrices, monkeypatch):
     monkeypatch.setattr(log, "_KEPT_PER_STREAM", (1, 4, 32)[seed % 3])

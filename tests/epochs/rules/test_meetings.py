@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from p2pfl.epochs.rules.collectives.meetings import NEVER, Board
-from p2pfl.epochs.rules.model.notes import Call, Part
+from p2pfl.epochs.rules.model.notes import Call, CallPart
 
 CALLS = 6
 
@@ -34,7 +34,7 @@ class Members:
             for _ in range(self.rng.integers(len(line) + 1)):
                 board.on_note(author, line.popleft())
         if board.open is None and board.place != NEVER:
-            self.gatherings[key] = board.begin(board.place, self.keys, Part(key))
+            self.gatherings[key] = board.begin(board.place, self.keys, CallPart(key))
         for note in board.notes(heard, now):
             for other in set(self.keys) - {key}:
                 self.lines[key, other].append(note)

@@ -5,12 +5,12 @@ import pytest
 from p2pfl.epochs.rules.local.budget import Ranks
 from p2pfl.epochs.rules.local.unsent import too_little
 from p2pfl.epochs.rules.model.coding import FACTOR_VALUES_MAX
-from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.epochs.rules.network.pace import UpdatePace
 
 
 def blocks(count):
-    matrices = [Matrix(at * 2048**2, 2048, 2048) for at in range(count)]
+    matrices = [MatrixPlace(at * 2048**2, 2048, 2048) for at in range(count)]
     return matrices[-1].span.stop, matrices
 
 

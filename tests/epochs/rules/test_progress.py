@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfl.epochs.rules.model.update import Entry
+from p2pfl.epochs.rules.model.update import LogEntry
 from p2pfl.epochs.rules.plan.progress import (
     DONE,
     STARTS_PER_INCARNATION,
@@ -13,7 +13,7 @@ from p2pfl.epochs.rules.plan.progress import (
     Work,
     work_of,
 )
-from p2pfl.epochs.rules.plan.seats import MEMBERS_MAX, Roster, Seat
+from p2pfl.epochs.rules.plan.seats import MEMBERS_MAX, Seat, SeatTable
 from p2pfl.epochs.rules.plan.shortfall import in_sight, shortfall, taken_up
 
 
@@ -56,8 +56,8 @@ def test_a_tiny_member_that_began_alone_does_not_move_a_large_one():
 
 def test_a_restart_from_an_old_checkpoint_does_not_hide_the_later_steps():
     one = seat(1, 100)
-    before = Entry(one.key, STARTS_PER_INCARNATION, 9, 1, 100, 60, at(0.6), at(0.1), at(0.5))
-    greeting = Entry(one.key, 2 * STARTS_PER_INCARNATION, 1, 1, 100, 0, at(0.1))
+    before = LogEntry(one.key, STARTS_PER_INCARNATION, 9, 1, 100, 60, at(0.6), at(0.1), at(0.5))
+    greeting = LogEntry(one.key, 2 * STARTS_PER_INCARNATION, 1, 1, 100, 0, at(0.1))
     work = work_of({one.key: one}, [before, greeting])[one.key]
     assert work[1:5] == (60, at(0.6), at(0.1), at(0.5))
 
@@ -92,22 +92,24 @@ def test_at_least_holds_the_schedule_back_for_the_slowest():
 )
 def test_a_restart_with_another_plan_keeps_the_epochs_that_are_done(plan, batches, reached):
     now = seat(1, 0, incarnation=2, epochs=plan[0], epoch_batches=plan[1])
-    before = Entry(now.key, STARTS_PER_INCARNATION, 5, 10, 20, 160, at(0.8), is_last=True)
+    before = LogEntry(now.key, STARTS_PER_INCARNATION, 5, 10, 20, 160, at(0.8), is_last=True)
     work = work_of({now.key: now}, [before])[now.key]
     assert (work.batches, work.reached / DONE) == (batches, pytest.approx(reached))
     assert not work.has_stopped
 
 
 def test_the_work_of_a_member_that_has_lost_its_state_goes_to_its_successor():
-    seats = Roster([seat(1, 100, successor="00000002"), seat(2, 100)]).seats
-    entries = [Entry(key, 0, 1, batches=30) for key in seats]
+    seats = SeatTable([seat(1, 100, successor="00000002"), seat(2, 100)]).seats
+    entries = [LogEntry(key, 0, 1, batches=30) for key in seats]
     assert {key: one.batches for key, one in work_of(seats, entries).items()} == {"00000002": 60}
 
 
 def test_the_roster_is_bounded_and_keeps_the_newest_seat():
-    assert len(Roster(seat(number, 10) for number in range(300)).seats) == MEMBERS_MAX
+    assert len(SeatTable(seat(number, 10) for number in range(300)).seats) == MEMBERS_MAX
     seats = [seat(1, 10), seat(1, 5, incarnation=2), seat(2, 10)]
-    assert Roster(seats).digest == Roster(seats[::-1] * 2).digest == Roster(seats[1:]).digest
+    assert (
+        SeatTable(seats).digest == SeatTable(seats[::-1] * 2).digest == SeatTable(seats[1:]).digest
+    )
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from p2pfl.epochs.rules.local.gain import Agreement, adam_gain, weight_of
 from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.common import UNIT, Move
 from p2pfl.epochs.rules.model.update import (
-    Entry,
-    Update,
+    LogEntry,
+    PackedUpdate,
     decode,
     encode,
     pack_update,
@@ -22,7 +22,7 @@ from p2pfl.epochs.rules.model.update import (
 from p2pfl.errors import LearnerError, TaskError, WireError
 from tests.epochs.rules.swarm import Member
 
-ENTRY = Entry("000000aa", 1, 1)
+ENTRY = LogEntry("000000aa", 1, 1)
 
 
 def take(z, common, count, weight=1.0):
@@ -53,7 +53,7 @@ def test_what_one_update_leaves_out_comes_with_later_ones():
 
 def test_far_places_and_large_multiples_survive_the_coding():
     at, multiples = np.array([0, 1, 256, 70_000, 3_000_000]), np.array([1, -1, 128, -32768, 5])
-    move = decode(Update(ENTRY, encode(at, multiples, 3 * UNIT)), 3_000_001).move
+    move = decode(PackedUpdate(ENTRY, encode(at, multiples, 3 * UNIT)), 3_000_001).move
     assert move.at.tolist() == at.tolist()
     assert (move.values / (3 * UNIT)).tolist() == multiples.tolist()
 

@@ -10,7 +10,14 @@ from p2pfl.core.replication.blobs import Blobs, Need
 from p2pfl.core.results.seal import pack
 from p2pfl.errors import WireError
 from p2pfl.lockstep.rules.arithmetic import factors, make_plan, steps_of_round
-from p2pfl.lockstep.rules.notes import Board, Note, Position, Term, Update, unpack_note
+from p2pfl.lockstep.rules.notes import (
+    NoteBoard,
+    Position,
+    RoundNote,
+    RoundUpdate,
+    Term,
+    unpack_note,
+)
 from p2pfl.lockstep.rules.rounds import Add, Rounds
 from tests.sim import last_release
 
@@ -19,11 +26,11 @@ START = Position(0, 0, bytes(32), missed=(0, 0))
 
 
 def note(node, steps=60, **changes):
-    return replace(Note(node, node[0], 1, 0, 2, steps, 0, 0, "SGD", b"", 1, START), **changes)
+    return replace(RoundNote(node, node[0], 1, 0, 2, steps, 0, 0, "SGD", b"", 1, START), **changes)
 
 
 PLAN = make_plan([note(A), note(B)])
-UPDATE = Update(bytes(32), 1, 5, 1.0, sets_pace=True)
+UPDATE = RoundUpdate(bytes(32), 1, 5, 1.0, sets_pace=True)
 
 
 @pytest.mark.parametrize(
@@ -105,7 +112,7 @@ def test_a_note_that_contradicts_itself_is_refused(changes):
 
 
 def board(node, swarm="swarm"):
-    return Board(
+    return NoteBoard(
         node,
         swarm,
         sign=lambda message: node.encode() + message,

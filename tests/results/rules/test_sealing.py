@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfl.core.results.seal import SIGNED_AT, SINCE, Receipt, Site
-from p2pfl.results.rules.ledger import Ledger
+from p2pfl.results.rules.ledger import StatementLedger
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import PLATEAU, Sealing, Situation, Terms
@@ -53,7 +53,7 @@ class Swarm:
     def start(self, name, *, me=None, last_run=math.inf, **stated):
         me = me or f"{len(self.proposers):032x}"
         first = replace(Statement(name, "0" * 16, has_data=True, members=3), **stated)
-        ledger = Ledger(
+        ledger = StatementLedger(
             me=me,
             swarm="heart",
             is_member=self.is_member,

@@ -16,10 +16,10 @@ import math
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 
-from p2pfl.epochs.rules.model.notes import Part, Score, Standing
+from p2pfl.epochs.rules.model.notes import CallPart, GivenScore, Standing
 
 
-class Verdict(Enum):
+class ScoreVerdict(Enum):
     """How a score relates to the earlier ones."""
 
     COMPARABLE = auto()
@@ -39,31 +39,34 @@ class BestScores:
     def __init__(self, members: Iterable[str] = (), lowest: dict[str, float] | None = None) -> None:
         self.members = frozenset(members)
         self.lowest = lowest or {}
-        self.verdict = Verdict.IGNORED
+        self.verdict = ScoreVerdict.IGNORED
 
     def standing(self, given_up: Iterable[str]) -> Standing:
         """Return the record for the wire, with the members that have been away for too long."""
-        lowest = tuple(Score(name, value) for name, value in self.lowest.items())
+        lowest = tuple(GivenScore(name, value) for name, value in self.lowest.items())
         return Standing(tuple(sorted(self.members)), lowest, tuple(sorted(given_up)))
 
-    def on_mean(self, parts: Sequence[Part]) -> None:
+    def on_mean(self, parts: Sequence[CallPart]) -> None:
         """Judge a mean. A part without a standing is a score of other weights than the rest."""
-        self.verdict = Verdict.IGNORED
+        self.verdict = ScoreVerdict.IGNORED
         standings = [part.standing for part in parts if part.standing is not None]
         present = frozenset(part.member for part in parts)
         missing = {key for one in standings for key in one.members} - present
         if len(standings) < len(parts) or any(missing - set(one.given_up) for one in standings):
             return
-        self.verdict, self.members = Verdict.COMPARABLE, present
+        self.verdict, self.members = ScoreVerdict.COMPARABLE, present
         for score in (score for one in standings for score in one.lowest):
             self.beats(score.name or "", score.value)
         if any(one.members and set(one.members) != present for one in standings):
-            self.verdict, self.lowest = Verdict.VOIDS_EARLIER, dict.fromkeys(self.lowest, math.inf)
+            self.verdict, self.lowest = (
+                ScoreVerdict.VOIDS_EARLIER,
+                dict.fromkeys(self.lowest, math.inf),
+            )
 
     def beats(self, criterion: str, value: float) -> bool:
         """Whether a value is the lowest so far; the first always is, so that a file exists."""
         is_first = criterion not in self.lowest
-        if self.verdict is Verdict.IGNORED:
+        if self.verdict is ScoreVerdict.IGNORED:
             return is_first
         if is_lower := value < self.lowest.setdefault(criterion, math.inf):
             self.lowest[criterion] = value

@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
-from p2pfl.epochs.rules.model.notes import Answer, Call, Note, Part, Proposal
+from p2pfl.epochs.rules.model.notes import Call, CallAnswer, CallPart, CallProposal, Note
 from p2pfl.epochs.rules.plan.progress import DONE
 
 AFTER_END = DONE + 1
@@ -39,9 +39,9 @@ class Gathering:
 
     call: Call
     members: frozenset[str]
-    own: Part
-    answers: dict[str, Answer] = field(default_factory=dict)
-    parts: tuple[Part, ...] = ()
+    own: CallPart
+    answers: dict[str, CallAnswer] = field(default_factory=dict)
+    parts: tuple[CallPart, ...] = ()
 
 
 class Board:
@@ -63,13 +63,13 @@ class Board:
         self.latest_point, self.latest_progress = -1, 0
         self.missed_point = -1
         self._me = me
-        self._proposals: dict[str, dict[Call, Proposal]] = {}
-        self._unanswered: dict[str, Proposal] = {}
-        self._decisions = OrderedDict[Call, tuple[Part, ...]]()
-        self._proposed: Proposal | None = None
+        self._proposals: dict[str, dict[Call, CallProposal]] = {}
+        self._unanswered: dict[str, CallProposal] = {}
+        self._decisions = OrderedDict[Call, tuple[CallPart, ...]]()
+        self._proposed: CallProposal | None = None
         self._repeat_at = self._repeat_s = 0.0
 
-    def begin(self, call: Call, members: Iterable[str], own: Part) -> Gathering:
+    def begin(self, call: Call, members: Iterable[str], own: CallPart) -> Gathering:
         """Make a call; `notes` then takes it to its decision."""
         self.open = Gathering(call, frozenset(members), own)
         return self.open
@@ -104,7 +104,7 @@ class Board:
             return set()
         return set(self.open.members - {self._me} - self._proposals_for(self.open).keys())
 
-    def ahead(self) -> dict[str, Part]:
+    def ahead(self) -> dict[str, CallPart]:
         """Return, by key, the latest part of each member that is at `place` or past it."""
         latest = {key: known[max(known)] for key, known in self._proposals.items()}
         return {key: one.part for key, one in latest.items() if one.call >= self.place}
@@ -113,7 +113,7 @@ class Board:
         """Decide what can be decided, and yield what this member has to say."""
         if (gathering := self.open) is not None:
             self._shrink(gathering, present)
-            proposal = Proposal(gathering.call, tuple(sorted(gathering.members)), gathering.own)
+            proposal = CallProposal(gathering.call, tuple(sorted(gathering.members)), gathering.own)
             if proposal != self._proposed or now >= self._repeat_at:
                 pause_s = 2 * self._repeat_s if proposal == self._proposed else _REPEAT_MIN_S
                 self._proposed, self._repeat_s = proposal, min(pause_s, _REPEAT_MAX_S)
@@ -126,9 +126,9 @@ class Board:
         self._unanswered = {key: one for key, one in unanswered.items() if one.call not in due}
         for call in sorted(due):
             parts, was_away = self._decisions.get(call, ()), call.point < self.skipped_to
-            yield Note(answer=Answer(call, parts, was_away, place.point == AFTER_END))
+            yield Note(answer=CallAnswer(call, parts, was_away, place.point == AFTER_END))
 
-    def _proposals_for(self, gathering: Gathering) -> dict[str, Proposal]:
+    def _proposals_for(self, gathering: Gathering) -> dict[str, CallProposal]:
         call = gathering.call
         return {key: known[call] for key, known in self._proposals.items() if call in known}
 
@@ -164,7 +164,7 @@ class Board:
             self._decisions.popitem(last=False)
 
 
-def mean_of(parts: Iterable[Part]) -> dict[str | None, float]:
+def mean_of(parts: Iterable[CallPart]) -> dict[str | None, float]:
     """Return each score's mean by rows, over the parts that have it; NaN stays NaN."""
     given: dict[str | None, list[tuple[float, float]]] = {}
     for part in parts:

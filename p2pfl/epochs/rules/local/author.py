@@ -17,10 +17,10 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.epochs.rules.local import budget, factors
-from p2pfl.epochs.rules.local.pieces import Trained
+from p2pfl.epochs.rules.local.pieces import TrainedWeights
 from p2pfl.epochs.rules.model.coding import pack_products
 from p2pfl.epochs.rules.model.common import NO_MOVE, UNIT, WEIGHT_MAX, Move, on_grid
-from p2pfl.epochs.rules.model.products import REACH_MAX, Factor, Matrix, Product
+from p2pfl.epochs.rules.model.products import REACH_MAX, Factor, MatrixPlace, Product
 from p2pfl.epochs.rules.model.update import VALUES_MAX, Content, encode, values_of
 from p2pfl.errors import LearnerError, TaskError
 
@@ -36,11 +36,11 @@ _MULTIPLE_MAX = 1 << 15
 class Author:
     """Turns one member's movement into updates; `budget.py` says which parts get factors."""
 
-    def __init__(self, rng: np.random.Generator, matrices: Sequence[Matrix] = ()) -> None:
+    def __init__(self, rng: np.random.Generator, matrices: Sequence[MatrixPlace] = ()) -> None:
         self._rng = rng
         self._matrices = matrices
         self._ranks = budget.Ranks(matrices)
-        self._probes: dict[Matrix, Factor] = {}
+        self._probes: dict[MatrixPlace, Factor] = {}
         self._in_full = NO_MOVE, 1.0  # the last update, and its weight
 
     def forget(self) -> None:
@@ -52,12 +52,12 @@ class Author:
         """That of its last update, until `weigh_last`."""
         return self._in_full[0]
 
-    def weigh_last(self, z: Trained, *others: Move) -> None:
+    def weigh_last(self, z: TrainedWeights, *others: Move) -> None:
         """Cut the last update in z down to its weighted size, and add others in the same pass."""
         (own, weight), self._in_full = self._in_full, (NO_MOVE, 1.0)
         z.add(*others, own=own, times=1 - 1 / weight)
 
-    def weigh_half(self, z: Trained) -> None:
+    def weigh_half(self, z: TrainedWeights) -> None:
         """Cut half of the last update in z down to its weighted size at once.
 
         A far member's covers many steps. Counted in full, it keeps z too near the member's data.
@@ -67,7 +67,9 @@ class Author:
         z.add(own=first, times=1 - 1 / weight)
         self._in_full = second, weight
 
-    def take(self, z: Trained, common: Vector, nbytes: int, weight: float) -> tuple[Content, Move]:
+    def take(
+        self, z: TrainedWeights, common: Vector, nbytes: int, weight: float
+    ) -> tuple[Content, Move]:
         """Return an update of about so many bytes, and what it adds to the common model.
 
         The common model must have the previous update, and z all others that it has.
@@ -87,13 +89,13 @@ class Author:
         self._in_full = move, weight
         return content._replace(factors=pack_products(products)), move
 
-    def sample(self, z: Trained, common: Vector) -> Vector:
+    def sample(self, z: TrainedWeights, common: Vector) -> Vector:
         """Return the movement of some of the values that have moved by more than a rounding."""
         spans = [slice(0, z.size)]
         moved = z.sample(common, spans, *self._stride(spans, _SAMPLE))
         return moved[np.abs(moved) > UNIT]
 
-    def _without_embeddings(self, z: Trained, common: Vector) -> Sequence[Matrix]:
+    def _without_embeddings(self, z: TrainedWeights, common: Vector) -> Sequence[MatrixPlace]:
         tall = list(filter(budget.may_be_embedding, self._matrices))
         if not tall:
             return self._matrices
@@ -109,8 +111,8 @@ class Author:
         return [one for one in self._matrices if one not in still]
 
     def _products(
-        self, z: Trained, common: Vector, ranks: dict[Matrix, int], weight: float
-    ) -> tuple[list[Product], set[Matrix]]:
+        self, z: TrainedWeights, common: Vector, ranks: dict[MatrixPlace, int], weight: float
+    ) -> tuple[list[Product], set[MatrixPlace]]:
         """Also return the matrices that have moved too far for a product, or are not finite."""
         probes = {
             matrix: factors.probes_for(matrix, rank, self._probes.get(matrix), self._rng)
@@ -131,7 +133,7 @@ class Author:
         return products, failed
 
     def _single_values(
-        self, z: Trained, common: Vector, spans: list[slice], count: int, weight: float
+        self, z: TrainedWeights, common: Vector, spans: list[slice], count: int, weight: float
     ) -> tuple[Content, Move]:
         if not spans:
             return Content(), NO_MOVE
@@ -148,7 +150,9 @@ class Author:
             at, multiples = at[is_sent], multiples[is_sent]
         return encode(at, multiples, weighted), Move(at, values_of(multiples, weighted))
 
-    def _threshold(self, z: Trained, common: Vector, spans: list[slice], count: int) -> float:
+    def _threshold(
+        self, z: TrainedWeights, common: Vector, spans: list[slice], count: int
+    ) -> float:
         stride, offset = self._stride(spans, _SAMPLE)
         sample = np.abs(z.sample(common, spans, stride, offset))
         sample = sample[sample > UNIT]

@@ -13,7 +13,7 @@ import numpy as np
 from p2pfl.core.parameters import Vector
 from p2pfl.epochs.rules.local.factors import BYTES_PER_VALUE
 from p2pfl.epochs.rules.model.coding import FACTOR_VALUES_MAX
-from p2pfl.epochs.rules.model.products import RANK_MAX, Matrix
+from p2pfl.epochs.rules.model.products import RANK_MAX, MatrixPlace
 from p2pfl.epochs.rules.model.update import VALUES_MAX
 
 _SINGLES = 0.2
@@ -28,13 +28,13 @@ _CHEAP_RANK, _CHEAP_SHARE = 16, 0.02
 """So many directions, or this share of the values, cost about as much as a pass over them."""
 
 
-def cheap_bytes(size: int, matrices: Sequence[Matrix]) -> int:
+def cheap_bytes(size: int, matrices: Sequence[MatrixPlace]) -> int:
     """Return the size below which an update hardly saves any processor time."""
     factors = _CHEAP_RANK * BYTES_PER_VALUE * sum(one.sides for one in matrices)
     return round(min(factors + _CHEAP_SHARE * (size - _size(matrices)), _CHEAP_SHARE * size))
 
 
-def may_be_embedding(matrix: Matrix) -> bool:
+def may_be_embedding(matrix: MatrixPlace) -> bool:
     """Whether a direction would spend nearly all its bytes on the rows."""
     return matrix.rows > _TALL * matrix.columns
 
@@ -48,15 +48,15 @@ def is_mostly_still(sample: Vector) -> bool:
 class Ranks:
     """Gives out whole ranks, and keeps the fractions for later updates."""
 
-    def __init__(self, matrices: Sequence[Matrix]) -> None:
+    def __init__(self, matrices: Sequence[MatrixPlace]) -> None:
         self._all_values = _size(matrices)
         self._credit = {
             one: _RANK_MIN * index / len(matrices) for index, one in enumerate(matrices)
         }
 
     def take(
-        self, matrices: Sequence[Matrix], size: int, nbytes: int
-    ) -> tuple[dict[Matrix, int], int]:
+        self, matrices: Sequence[MatrixPlace], size: int, nbytes: int
+    ) -> tuple[dict[MatrixPlace, int], int]:
         """Return the ranks of those that travel as factors, and the count of single values.
 
         A matrix of rank 0 waits for its turn. A single value takes about a byte.
@@ -77,15 +77,15 @@ class Ranks:
         return ranks, max(round(nbytes - spent), 1)
 
 
-def spans_between(matrices: Iterable[Matrix], size: int) -> list[slice]:
+def spans_between(matrices: Iterable[MatrixPlace], size: int) -> list[slice]:
     """Return the places of a model that lie in none of these rising matrices."""
     spans, begin = [], 0
-    for one in (*matrices, Matrix(size, 0, 0)):
+    for one in (*matrices, MatrixPlace(size, 0, 0)):
         if begin < one.start:
             spans.append(slice(begin, one.start))
         begin = one.span.stop
     return spans
 
 
-def _size(matrices: Sequence[Matrix]) -> int:
+def _size(matrices: Sequence[MatrixPlace]) -> int:
     return sum(one.rows * one.columns for one in matrices)

@@ -17,7 +17,7 @@ import numpy as np
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.matmul import matmul
-from p2pfl.epochs.rules.model.products import STEPS, Factor, Floats, Matrix, Product
+from p2pfl.epochs.rules.model.products import STEPS, Factor, Floats, MatrixPlace, Product
 
 BYTES_PER_VALUE = 0.27
 """Of a factor, whose step is its root mean square."""
@@ -35,14 +35,16 @@ class Sketch(NamedTuple):
     back: Floats
 
 
-class Directions(NamedTuple):
+class SingularDirections(NamedTuple):
     """The movement is near `left.T @ right`. The strongest is first, and `left` is orthonormal."""
 
     left: Floats
     right: Floats
 
 
-def probes_for(matrix: Matrix, rank: int, last: Factor | None, rng: np.random.Generator) -> Factor:
+def probes_for(
+    matrix: MatrixPlace, rank: int, last: Factor | None, rng: np.random.Generator
+) -> Factor:
     """Return where to look for so many directions: at the `last` ones, and else anywhere."""
     count = rank + _SPARE
     # one is always new, since the movement may turn to columns where all others are 0
@@ -51,7 +53,7 @@ def probes_for(matrix: Matrix, rank: int, last: Factor | None, rng: np.random.Ge
     return np.concatenate([kept, new])
 
 
-def directions_of(sketch: Sketch) -> Directions | None:
+def directions_of(sketch: Sketch) -> SingularDirections | None:
     """Return the singular directions within a sketch; None unless it is finite."""
     image, back = sketch
     gram = matmul(image, image.T)
@@ -65,10 +67,10 @@ def directions_of(sketch: Sketch) -> Directions | None:
     if not np.isfinite(gram).all():
         return None
     rotation = np.linalg.svd(gram)[2]
-    return Directions(matmul(matmul(rotation, whitening), image), matmul(rotation, right))
+    return SingularDirections(matmul(matmul(rotation, whitening), image), matmul(rotation, right))
 
 
-def as_probes(directions: Directions) -> Factor:
+def as_probes(directions: SingularDirections) -> Factor:
     """Return the `last` of the next `probes_for`."""
     right = directions.right
     scale = _FACTOR_MAX / np.abs(right).max(1, keepdims=True, initial=1e-20)
@@ -76,7 +78,9 @@ def as_probes(directions: Directions) -> Factor:
     return probes
 
 
-def rounded(matrix: Matrix, directions: Directions, rank: int, weight: float) -> Product:
+def rounded(
+    matrix: MatrixPlace, directions: SingularDirections, rank: int, weight: float
+) -> Product:
     """Return up to `rank` directions times a weight, without those that round to nothing."""
     exact = directions.left[:rank]
     left = np.rint(exact / _steps(exact)[:, None])

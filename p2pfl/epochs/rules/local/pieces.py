@@ -17,10 +17,10 @@ from p2pfl.core.parameters import CHUNK, Vector, chunks, squared
 from p2pfl.core.parameters.matmul import matmul
 from p2pfl.epochs.rules.local.factors import Sketch
 from p2pfl.epochs.rules.model.common import NO_MOVE, Move
-from p2pfl.epochs.rules.model.products import Factor, Matrix, Product, merged
+from p2pfl.epochs.rules.model.products import Factor, MatrixPlace, Product, merged
 
 
-class Trained(Protocol):
+class TrainedWeights(Protocol):
     """z, wherever it lies. Spans are rising slices of the flat model, and there is at least one."""
 
     size: int
@@ -45,13 +45,13 @@ class Trained(Protocol):
         """Return the movement from a threshold on, and any NaN."""
         ...
 
-    def sketches(self, common: Vector, probes: Mapping[Matrix, Factor]) -> Iterable[Sketch]:
+    def sketches(self, common: Vector, probes: Mapping[MatrixPlace, Factor]) -> Iterable[Sketch]:
         """Return that of each matrix's movement."""
         ...
 
 
 class Pieces:
-    """The `Trained` of flat arrays of float32, which are changed in place."""
+    """The `TrainedWeights` of flat arrays of float32, which are changed in place."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class Pieces:
         self.size = self._starts[-1]
 
     def add(self, *moves: Move, own: Move = NO_MOVE, times: float = 0.0) -> None:
-        """See `Trained`; places beyond their end are left out."""
+        """See `TrainedWeights`; places beyond their end are left out."""
         moves = (*moves, own.scaled(times)) if times else moves
         for move in moves:
             cuts = pairwise(np.searchsorted(move.at, self._starts).tolist())
@@ -75,7 +75,7 @@ class Pieces:
             self._add_product(product, self._values_of(product.matrix))
 
     def add_dense(self, values: Vector) -> None:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         for array, start in zip(self._arrays, self._starts, strict=False):
             array += values[start : start + array.size]
 
@@ -90,7 +90,7 @@ class Pieces:
         return movement
 
     def norms(self, common: Vector) -> tuple[float, float]:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         work = np.empty(min(self.size, CHUNK), np.float32)
         movement = weights = 0.0
         for span, array in self._within([slice(0, self.size)]):
@@ -101,7 +101,7 @@ class Pieces:
         return movement**0.5, weights**0.5
 
     def sample(self, common: Vector, spans: Sequence[slice], stride: int, offset: int) -> Vector:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         samples = []
         for at, own in self._within(spans):
             first = (offset - at.start) % stride
@@ -109,7 +109,7 @@ class Pieces:
         return np.concatenate(samples)
 
     def above(self, common: Vector, spans: Sequence[slice], threshold: float) -> Move:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         work = np.empty(min(self.size, CHUNK), np.float32)
         places, moves = [], []
         for span, array in self._within(spans):
@@ -122,8 +122,8 @@ class Pieces:
                 moves.append(own[found] - theirs[found])
         return Move(np.concatenate(places), np.concatenate(moves))
 
-    def sketches(self, common: Vector, probes: Mapping[Matrix, Factor]) -> Iterator[Sketch]:
-        """See `Trained`."""
+    def sketches(self, common: Vector, probes: Mapping[MatrixPlace, Factor]) -> Iterator[Sketch]:
+        """See `TrainedWeights`."""
         for matrix, integers in probes.items():
             own, theirs = self._values_of(matrix), common[matrix.span]
             right = integers.astype(np.float32)
@@ -134,7 +134,7 @@ class Pieces:
                 back += matmul(part, moved)
             yield Sketch(image, back)
 
-    def _values_of(self, matrix: Matrix) -> Vector:
+    def _values_of(self, matrix: MatrixPlace) -> Vector:
         ((index, inside, _),) = overlaps(self._starts, [matrix.span])
         return self._arrays[index][inside]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfl.core.parameters import Vector
-from p2pfl.epochs.rules.local.pieces import Trained
+from p2pfl.epochs.rules.local.pieces import TrainedWeights
 
 _MUCH = 0.25
 _FEW_UPDATES, _MANY_STEPS = 20, 16
@@ -25,7 +25,7 @@ class Unsent:
         self._stride = common.size // _SAMPLE // 30 * 30 + 1
         self._first = common[:: self._stride].copy()
 
-    def share(self, z: Trained, common: Vector, weight: float) -> float:
+    def share(self, z: TrainedWeights, common: Vector, weight: float) -> float:
         """Return its part of both squared lengths; z is as `Author.weigh_last` leaves it."""
         with np.errstate(invalid="ignore", over="ignore"):
             own = z.sample(common, [slice(0, z.size)], self._stride, 0)

@@ -21,7 +21,7 @@ from p2pfl.epochs.rules.model.common import on_grid
 from p2pfl.epochs.rules.model.update import Change
 
 
-class Averaging:
+class AuthorSums:
     """Keeps the sum of each author's parts."""
 
     def __init__(self) -> None:

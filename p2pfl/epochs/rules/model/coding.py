@@ -15,7 +15,7 @@ from p2pfl.epochs.rules.model.products import (
     REACH_MAX,
     SIDE_MIN,
     STEPS,
-    Matrix,
+    MatrixPlace,
     Product,
 )
 from p2pfl.errors import WireError
@@ -72,7 +72,7 @@ def pack_products(products: Sequence[Product]) -> bytes:
 
 
 def unpack_products(
-    data: bytes, size: int, matrices: Container[Matrix] | None
+    data: bytes, size: int, matrices: Container[MatrixPlace] | None
 ) -> tuple[Product, ...]:
     """Read them for a model of so many values; a host does not know its matrices.
 
@@ -105,10 +105,12 @@ def unpack_products(
     return tuple(products)
 
 
-def _ranks(heads: bytes, size: int, matrices: Container[Matrix] | None) -> dict[Matrix, int]:
+def _ranks(
+    heads: bytes, size: int, matrices: Container[MatrixPlace] | None
+) -> dict[MatrixPlace, int]:
     ranks, end = {}, 0
     for start, rows, columns, rank in _HEAD.iter_unpack(heads):
-        matrix = Matrix(start, rows, columns)
+        matrix = MatrixPlace(start, rows, columns)
         fits = end <= start and matrix.span.stop <= size and min(rows, columns) >= SIDE_MIN
         if not fits or (matrices is not None and matrix not in matrices):
             raise WireError(f"the model has no further matrix of {rows} x {columns} at {start}")

@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.matmul import matmul
-from p2pfl.epochs.rules.model.products import MATRICES_MAX, Matrix, Product
+from p2pfl.epochs.rules.model.products import MATRICES_MAX, MatrixPlace, Product
 from p2pfl.epochs.rules.model.products import UNIT as UNIT
 
 WEIGHT_MAX = 2.0**25
@@ -89,7 +89,7 @@ class CommonModel:
         self._carry: Vector | None = None
         # No weight has moved further than this. It saves looking for large ones in every pass.
         self._travelled = 0.0
-        self._small_until: dict[Matrix, float] = {}
+        self._small_until: dict[MatrixPlace, float] = {}
         if carry is not None and carry.size:
             self._carries()[np.abs(weights) >= _EXACT] = carry
 

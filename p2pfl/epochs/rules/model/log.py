@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 
 from p2pfl.epochs.rules.model.records import LIST_MAX
-from p2pfl.epochs.rules.model.update import Entry, Stream
+from p2pfl.epochs.rules.model.update import LogEntry, Stream
 
 _KEPT_PER_STREAM = 32
 _KEPT_BYTES = 16 << 20
@@ -31,7 +31,7 @@ class UpdateLog:
         batches: by stream, those that its updates stand for.
     """
 
-    def __init__(self, before: Collection[Entry], limit_bytes: float) -> None:
+    def __init__(self, before: Collection[LogEntry], limit_bytes: float) -> None:
         self.counts = {entry.stream: entry.number for entry in before}
         self.floors = dict(self.counts)
         self.batches = {entry.stream: entry.batches for entry in before}
@@ -55,12 +55,12 @@ class UpdateLog:
         nbytes = self.update_bytes * len(self.counts)
         return int(max(self._limit_bytes, _KEPT_BYTES) / max(nbytes, 1))
 
-    def is_next(self, entry: Entry) -> bool:
+    def is_next(self, entry: LogEntry) -> bool:
         """Whether this is the update that its stream lacks."""
         has_room = entry.stream in self.counts or len(self.counts) < LIST_MAX
         return has_room and entry.number == self.counts.get(entry.stream, 0) + 1
 
-    def add(self, entry: Entry, data: bytes) -> None:
+    def add(self, entry: LogEntry, data: bytes) -> None:
         """Keep an update that `is_next`."""
         if entry.batches == self.batches.get(entry.stream):  # notes must not push training out
             self._without_batches.add((entry.stream, entry.number))

@@ -62,11 +62,11 @@ class Held(NamedTuple):
     updates: Count
 
 
-class Score(NamedTuple):
+class GivenScore(NamedTuple):
     """A number that was given to `Swarm.mean`; its name is None unless it came in a dict.
 
     Attributes:
-        rows: its weight; 0 if that is the `Part.rows`.
+        rows: its weight; 0 if that is the `CallPart.rows`.
     """
 
     name: Annotated[str | None, optional(text(NAME_CHARS_MAX))]
@@ -78,11 +78,11 @@ class Standing(NamedTuple):
     """A member's `BestScores`, and the members that it has waited for long enough."""
 
     members: Annotated[tuple[str, ...], many(_key, LIST_MAX)]
-    lowest: Annotated[tuple[Score, ...], many(parsed(Score), SCORES_MAX)]
+    lowest: Annotated[tuple[GivenScore, ...], many(parsed(GivenScore), SCORES_MAX)]
     given_up: Annotated[tuple[str, ...], many(_key, LIST_MAX)]
 
 
-class Part(NamedTuple):
+class CallPart(NamedTuple):
     """What one member brings to a call.
 
     Attributes:
@@ -101,21 +101,21 @@ class Part(NamedTuple):
     origin: Annotated[bytes, packed(32)] = b""
     held: Annotated[tuple[Held, ...], many(parsed(Held), LIST_MAX)] = ()
     rows: Real = 0.0
-    scores: Annotated[tuple[Score, ...], many(parsed(Score), SCORES_MAX)] = ()
+    scores: Annotated[tuple[GivenScore, ...], many(parsed(GivenScore), SCORES_MAX)] = ()
     standing: Annotated[Standing | None, optional(parsed(Standing))] = None
     is_ending: Annotated[bool, flag] = False
     proof: Proof = b""
 
 
-class Proposal(NamedTuple):
+class CallProposal(NamedTuple):
     """Its author waits in a call, and means to take the parts of these members."""
 
     call: Annotated[Call, parsed(Call)]
     members: Annotated[tuple[str, ...], many(_key, LIST_MAX)]
-    part: Annotated[Part, parsed(Part)]
+    part: Annotated[CallPart, parsed(CallPart)]
 
 
-class Answer(NamedTuple):
+class CallAnswer(NamedTuple):
     """Its author is past a call.
 
     Attributes:
@@ -125,7 +125,7 @@ class Answer(NamedTuple):
     """
 
     call: Annotated[Call, parsed(Call)]
-    parts: Annotated[tuple[Part, ...], many(parsed(Part), LIST_MAX)]
+    parts: Annotated[tuple[CallPart, ...], many(parsed(CallPart), LIST_MAX)]
     was_away: Annotated[bool, flag]
     has_ended: Annotated[bool, flag]
 
@@ -160,8 +160,8 @@ class Counting(NamedTuple):
 class Note(NamedTuple):
     """Any of these may be empty."""
 
-    proposal: Annotated[Proposal | None, optional(parsed(Proposal))] = None
-    answer: Annotated[Answer | None, optional(parsed(Answer))] = None
+    proposal: Annotated[CallProposal | None, optional(parsed(CallProposal))] = None
+    answer: Annotated[CallAnswer | None, optional(parsed(CallAnswer))] = None
     rates: Annotated[tuple[Rates, ...], many(parsed(Rates), SPANS)] = ()
     first_step: Annotated[tuple[float, ...], many(number, SKETCH_SIZE)] = ()
     wild: Annotated[Wild | None, optional(parsed(Wild))] = None

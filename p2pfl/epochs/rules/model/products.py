@@ -33,7 +33,7 @@ type Factor = NDArray[np.int8]
 Floats = NDArray[np.float32]
 
 
-class Matrix(NamedTuple):
+class MatrixPlace(NamedTuple):
     """Where one lies in the flat model."""
 
     start: int
@@ -63,7 +63,7 @@ class Product(NamedTuple):
         left, steps, right: (rank, rows), (rank,) and (rank, columns).
     """
 
-    matrix: Matrix
+    matrix: MatrixPlace
     left: Factor
     steps: Vector
     right: Factor
@@ -106,7 +106,7 @@ def _signs(count: int) -> Floats:
     return np.random.default_rng(count).choice(np.array([-1, 1], np.float32), (count, SIDE_MIN))
 
 
-def matrices_of(layout: Layout) -> tuple[Matrix, ...]:
+def matrices_of(layout: Layout) -> tuple[MatrixPlace, ...]:
     """Return the trained arrays that can have factors, each folded to be as square as it can."""
     found, start = [], 0
     for entry in layout.entries:
@@ -114,7 +114,7 @@ def matrices_of(layout: Layout) -> tuple[Matrix, ...]:
         folds = [(math.prod(shape[:axis]), math.prod(shape[axis:])) for axis in range(len(shape))]
         sides = max(folds, key=min, default=(1, 1))
         if min(sides) >= SIDE_MIN and start < layout.trained_size:
-            found.append(Matrix(start, *sides))
+            found.append(MatrixPlace(start, *sides))
         start += entry.size
     is_small = sum(one.rows * one.columns for one in found) < _VALUES_MIN
     return () if is_small else tuple(found[:MATRICES_MAX])
@@ -122,7 +122,7 @@ def matrices_of(layout: Layout) -> tuple[Matrix, ...]:
 
 def merged(products: Iterable[Product]) -> Iterator[Product]:
     """Yield one product for each matrix, so that several updates cost one pass over it."""
-    groups: dict[Matrix, list[Product]] = {}
+    groups: dict[MatrixPlace, list[Product]] = {}
     for one in products:
         groups.setdefault(one.matrix, []).append(one)
     for matrix, group in groups.items():

@@ -16,14 +16,21 @@ import numpy as np
 from p2pfl.core.generations import generation_of, is_behind
 from p2pfl.core.parameters import Vector, chunks, read_only
 from p2pfl.core.wire.messages import Age, Count, Real
-from p2pfl.epochs.rules.model.averaging import Averaging
+from p2pfl.epochs.rules.model.averaging import AuthorSums
 from p2pfl.epochs.rules.model.common import CommonModel, Move
 from p2pfl.epochs.rules.model.log import UpdateLog
 from p2pfl.epochs.rules.model.notes import Note
-from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.epochs.rules.model.records import pack
-from p2pfl.epochs.rules.model.snapshot import History, Snapshot, digest_of
-from p2pfl.epochs.rules.model.update import Change, Entry, Stream, Update, decode, unpack_update
+from p2pfl.epochs.rules.model.snapshot import CommonSnapshot, History, digest_of
+from p2pfl.epochs.rules.model.update import (
+    Change,
+    LogEntry,
+    PackedUpdate,
+    Stream,
+    decode,
+    unpack_update,
+)
 from p2pfl.errors import WireError
 from p2pfl.support.pages import page_out
 
@@ -51,7 +58,7 @@ class Rank(NamedTuple):
         return self < other
 
 
-class Replica:
+class CommonReplica:
     """The common model at one node.
 
     Args:
@@ -73,7 +80,7 @@ class Replica:
         weights: Vector,
         carry: Vector | None = None,
         statistics: int | None = None,
-        matrices: frozenset[Matrix] | None = None,
+        matrices: frozenset[MatrixPlace] | None = None,
     ) -> None:
         self.weights = weights
         self._statistics = statistics
@@ -90,7 +97,7 @@ class Replica:
         self.waiting.clear()
         self.limit: dict[Stream, int] | None = None
         self._model = CommonModel(self.weights, carry)
-        self._averaging = Averaging()
+        self._averaging = AuthorSums()
 
     @property
     def history(self) -> History:
@@ -105,7 +112,7 @@ class Replica:
         generation = generation_of(self.age)
         return Rank(generation, self.attempt, self.rollbacks, float(work), self.age, self.loaded)
 
-    def receive(self, data: bytes) -> Entry | None:
+    def receive(self, data: bytes) -> LogEntry | None:
         """Take a packed update if it is the next of its stream, and return its entry then.
 
         Raises:
@@ -119,7 +126,7 @@ class Replica:
             self.notes.append((update.entry.author, update.content.note))
         return update.entry
 
-    def decode(self, update: Update) -> Change:
+    def decode(self, update: PackedUpdate) -> Change:
         """Check an update for this model; raises as `receive`."""
         return decode(update, self.weights.size, self._statistics, self._matrices)
 
@@ -154,7 +161,7 @@ class Replica:
         self.entries[change.entry.stream] = change.entry
         return change
 
-    def overwrite(self, weights: Vector, entry: Entry) -> None:
+    def overwrite(self, weights: Vector, entry: LogEntry) -> None:
         """Take the weights of a member that trains alone, as a new origin."""
         self.weights[:] = weights
         origin = digest_of(self.origin + pack(entry))
@@ -171,7 +178,7 @@ class Replica:
         rollbacks = meeting.rollbacks + 1
         self._begin(meeting._replace(origin=origin, age=self.age, rollbacks=rollbacks), None)
 
-    def freezing(self, room: Vector) -> Generator[None, None, Snapshot]:
+    def freezing(self, room: Vector) -> Generator[None, None, CommonSnapshot]:
         """Copy the model into (d,) float32, chunk by chunk; nothing may be added meanwhile."""
         history, carries = self.history, []
         for at in chunks(room.size):
@@ -179,9 +186,9 @@ class Replica:
             carries.append(self._model.carry_of(at))
             page_out(room)
             yield
-        return Snapshot(history, read_only(room), np.concatenate(carries))
+        return CommonSnapshot(history, read_only(room), np.concatenate(carries))
 
-    def take(self, snapshot: Snapshot, later: Iterable[bytes]) -> None:
+    def take(self, snapshot: CommonSnapshot, later: Iterable[bytes]) -> None:
         """Go on from a snapshot, and from those of these updates that follow it."""
         for at in chunks(self.weights.size):
             self.weights[at] = snapshot.weights[at]

@@ -20,7 +20,7 @@ from p2pfl.core.wire.fields import ADDED, many, packed, parsed, raw
 from p2pfl.core.wire.messages import Age, Count
 from p2pfl.epochs.rules.model.log import UpdateLog
 from p2pfl.epochs.rules.model.records import LIST_MAX, pack
-from p2pfl.epochs.rules.model.update import BYTES_MAX, Entry, Stream
+from p2pfl.epochs.rules.model.update import BYTES_MAX, LogEntry, Stream
 from p2pfl.errors import WireError
 from p2pfl.support.pages import page_out
 
@@ -48,7 +48,7 @@ class History(NamedTuple):
     origin: Annotated[bytes, raw(0, DIGEST_BYTES)]
     attempt: Count
     age: Age
-    entries: Annotated[tuple[Entry, ...], many(parsed(Entry), LIST_MAX)]
+    entries: Annotated[tuple[LogEntry, ...], many(parsed(LogEntry), LIST_MAX)]
     rollbacks: Annotated[Count, ADDED] = 0
     loaded: Annotated[Count, ADDED] = 0
 
@@ -74,7 +74,7 @@ class Span(NamedTuple):
     pieces: Count = 0
 
 
-class Snapshot:
+class CommonSnapshot:
     """A common model that nobody changes any more."""
 
     def __init__(self, history: History, weights: Vector, carry: Vector) -> None:
@@ -115,7 +115,7 @@ class Snapshot:
         return data
 
 
-class Download:
+class SnapshotDownload:
     """A snapshot that is arriving.
 
     Args:
@@ -132,7 +132,7 @@ class Download:
         if offer.carry_size > room.size or not offer.history.origin:
             raise WireError(f"a snapshot has {offer.carry_size} carries, or no origin")
         self.source = source
-        self.snapshot = Snapshot(offer.history, room, np.empty(offer.carry_size, np.float32))
+        self.snapshot = CommonSnapshot(offer.history, room, np.empty(offer.carry_size, np.float32))
         self.name = digest_of(pack(offer))
         self.log = UpdateLog(offer.history.entries, math.inf)
         self._digests = offer.digests

@@ -23,7 +23,7 @@ from p2pfl.epochs.rules.model.coding import (
 )
 from p2pfl.epochs.rules.model.common import NO_MOVE, UNIT, WEIGHT_MAX, Move, on_grid
 from p2pfl.epochs.rules.model.notes import Note
-from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.epochs.rules.model.records import Proof, pack, unpacker
 from p2pfl.errors import WireError
 
@@ -37,7 +37,7 @@ _Data = Annotated[bytes, packed(BYTES_MAX)]
 _Point = Annotated[int, count_to(62)]
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """The name of an update, and what its stream has done up to and with it.
 
     Attributes:
@@ -111,14 +111,14 @@ class BatchStatistics(NamedTuple):
     means_proof: Proof = b""
 
 
-class Update(NamedTuple):
+class PackedUpdate(NamedTuple):
     """What travels.
 
     A node checks `proof` against the fields of the content that its release knows. So a later
     addition stands outside the content, and has a signature of its own.
     """
 
-    entry: Annotated[Entry, parsed(Entry)]
+    entry: Annotated[LogEntry, parsed(LogEntry)]
     content: Annotated[Content, parsed(Content)]
     proof: Proof = b""
     batch_statistics: Annotated[
@@ -129,7 +129,7 @@ class Update(NamedTuple):
 class Change(NamedTuple):
     """An update as it is added."""
 
-    entry: Entry
+    entry: LogEntry
     move: Move
     statistics: Vector
     moments: bytes
@@ -137,7 +137,7 @@ class Change(NamedTuple):
     batch_statistics: BatchStatistics | None = None
 
 
-unpack_update = unpacker(Update)
+unpack_update = unpacker(PackedUpdate)
 
 
 def values_of(multiples: Integers, step: float) -> Vector:
@@ -152,17 +152,17 @@ def encode(at: Integers, multiples: Integers, step: float) -> Content:
 
 
 def pack_update(
-    entry: Entry, content: Content, batch_statistics: BatchStatistics | None = None
+    entry: LogEntry, content: Content, batch_statistics: BatchStatistics | None = None
 ) -> bytes:
     """Serialise an update."""
-    return pack(Update(entry, content, b"", batch_statistics))
+    return pack(PackedUpdate(entry, content, b"", batch_statistics))
 
 
 def decode(
-    update: Update,
+    update: PackedUpdate,
     size: int,
     statistics: int | None = None,
-    matrices: Container[Matrix] | None = None,
+    matrices: Container[MatrixPlace] | None = None,
 ) -> Change:
     """Check an update for a model of so many values, and of so many statistics among them.
 

@@ -17,14 +17,14 @@ from typing import Any
 from blake3 import blake3
 
 from p2pfl.core.results.seal import IsSigned
-from p2pfl.epochs.rules.model.notes import Call, Note, Part
+from p2pfl.epochs.rules.model.notes import Call, CallPart, Note
 from p2pfl.epochs.rules.model.records import pack, unpacker
-from p2pfl.epochs.rules.model.update import Update, unpack_update
-from p2pfl.epochs.rules.plan.seats import Roster, Seat
+from p2pfl.epochs.rules.model.update import PackedUpdate, unpack_update
+from p2pfl.epochs.rules.plan.seats import Seat, SeatTable
 from p2pfl.errors import WireError
 from p2pfl.models.trainers import key_of
 
-_unpack_seat, _unpack_part = unpacker(Seat), unpacker(Part)
+_unpack_seat, _unpack_part = unpacker(Seat), unpacker(CallPart)
 """A record is signed as its receivers will read it, which turns some integers into floats."""
 
 
@@ -52,7 +52,7 @@ class Authorship:
 
     # --- seats -----------------------------------------------------------------------------------
 
-    def sign_seat(self, run: int, roster: Roster) -> None:
+    def sign_seat(self, run: int, roster: SeatTable) -> None:
         """Sign this node's seat, unless that is done; a host has none."""
         seat = roster.seats.get(key_of(self.me))
         if seat is not None and seat.node == self.me and not seat.proof:
@@ -60,7 +60,7 @@ class Authorship:
             roster.put(seat._replace(proof=self.sign(statement)))
 
     def take_seats(
-        self, run: int, roster: Roster, seats: Iterable[Seat], credited: Container[str]
+        self, run: int, roster: SeatTable, seats: Iterable[Seat], credited: Container[str]
     ) -> None:
         """Merge those of a neighbour's seats that their members have signed.
 
@@ -92,7 +92,7 @@ class Authorship:
         self._check(seat, seat.proof, "seat", run, _signed_terms(seat))
         return True
 
-    def _may_pass(self, roster: Roster, seat: Seat) -> bool:
+    def _may_pass(self, roster: SeatTable, seat: Seat) -> bool:
         """A lost key cannot sign for its successor, so each node checks that for itself."""
         if not seat.successor:
             return True
@@ -114,12 +114,12 @@ class Authorship:
         statement = self._statement("update", run, origin, update.entry, update.content)
         return pack(update._replace(proof=self.sign(statement)))
 
-    def signed_part(self, run: int, call: Call, part: Part) -> Part:
+    def signed_part(self, run: int, call: Call, part: CallPart) -> CallPart:
         """Return this node's part in a meeting; others repeat it to those who have missed it."""
         statement = self._statement("part", run, call, _unpack_part(pack(part)))
         return part._replace(proof=self.sign(statement))
 
-    def can_take(self, run: int, origin: bytes, roster: Roster, update: Update) -> bool:
+    def can_take(self, run: int, origin: bytes, roster: SeatTable, update: PackedUpdate) -> bool:
         """Check an update; False while a seat that it needs has yet to arrive.
 
         Raises:
@@ -150,7 +150,7 @@ def _terms(seat: Seat) -> Seat:
     return seat._replace(successor="", proof=b"")
 
 
-def _parts_in(note: Note | None) -> list[tuple[Call, Part]]:
+def _parts_in(note: Note | None) -> list[tuple[Call, CallPart]]:
     parts = []
     if note is not None and (answer := note.answer) is not None:
         parts = [(answer.call, part) for part in answer.parts]

@@ -25,8 +25,8 @@ from p2pfl.core.parameters import Vector
 from p2pfl.epochs.rules.model.common import fits
 from p2pfl.epochs.rules.model.log import UpdateLog
 from p2pfl.epochs.rules.model.records import LIST_MAX
-from p2pfl.epochs.rules.model.replica import Replica
-from p2pfl.epochs.rules.model.snapshot import Download, Snapshot, Span
+from p2pfl.epochs.rules.model.replica import CommonReplica
+from p2pfl.epochs.rules.model.snapshot import CommonSnapshot, SnapshotDownload, Span
 from p2pfl.epochs.rules.model.update import BYTES_MAX, Change, Stream, unpack_update
 from p2pfl.epochs.rules.network.authorship import Authorship
 from p2pfl.epochs.rules.network.link import (
@@ -43,7 +43,7 @@ from p2pfl.epochs.rules.network.source import best_source, can_finish, gives_way
 from p2pfl.epochs.rules.network.window import OVERLAP
 from p2pfl.epochs.rules.plan.progress import STARTS_PER_INCARNATION
 from p2pfl.epochs.rules.plan.remedies import Remedies
-from p2pfl.epochs.rules.plan.seats import Roster, Seats, heir_of
+from p2pfl.epochs.rules.plan.seats import Seats, SeatTable, heir_of
 from p2pfl.errors import WireError
 from p2pfl.models.trainers import key_of
 
@@ -61,7 +61,7 @@ class _Urgent(NamedTuple):
     asks: tuple[str, ...]
 
 
-class Gossip:
+class UpdateSpreader:
     """One node's side of all its conversations.
 
     Args:
@@ -86,8 +86,8 @@ class Gossip:
         self,
         me: str,
         incarnation: int,
-        replica: Replica,
-        roster: Roster,
+        replica: CommonReplica,
+        roster: SeatTable,
         room: Callable[[], Vector],
         *,
         needs_company: bool = False,
@@ -103,8 +103,8 @@ class Gossip:
         self.links: dict[str, Link] = {}
         self.sources: dict[str, Link] = {}
         self.source = ""
-        self.download: Download | None = None
-        self.offered: Snapshot | None = None
+        self.download: SnapshotDownload | None = None
+        self.offered: CommonSnapshot | None = None
         self.is_throttled = False
         self.remedies = Remedies.NONE
         self._me = me
@@ -392,7 +392,7 @@ class Gossip:
         download = self.download
         if message.offer is not None and peer == self.source:
             if download is None or message.offer.history != download.snapshot.history:
-                self._collect_for(Download(peer, message.offer, self._room()), now)
+                self._collect_for(SnapshotDownload(peer, message.offer, self._room()), now)
         elif download and message.given and message.given.name == download.name:
             download.take(message.given.first, message.pieces)
 
@@ -480,7 +480,7 @@ class Gossip:
         is_of_peer = stream != self.stream and stream in self._direct(now)
         return is_of_peer or any(row.floor <= held < row.held for row in rows)
 
-    def _collect_for(self, download: Download | None, now: float) -> None:
+    def _collect_for(self, download: SnapshotDownload | None, now: float) -> None:
         """Collect updates for a download from now on, or for the replica again."""
         self.download = download
         for link in self.links.values():

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from statistics import median_high
 
-from p2pfl.epochs.rules.network.gossip import Gossip
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.epochs.rules.network.link import NO_ROW, Link
 
 _FAR_BEHIND = 16
@@ -28,13 +28,13 @@ class Delivery(Enum):
     TO_SOME = auto()
 
 
-def _neighbours(gossip: Gossip) -> list[Link]:
+def _neighbours(gossip: UpdateSpreader) -> list[Link]:
     return [
         one for one in gossip.links.values() if one.is_neighbour and gossip.has_same_history(one)
     ]
 
 
-def delivery(gossip: Gossip, now: float, previous_at: float) -> Delivery:
+def delivery(gossip: UpdateSpreader, now: float, previous_at: float) -> Delivery:
     """Say how far this node's latest update has got.
 
     A neighbour that stalls counts as having it if it has confirmed any since `previous_at`, when
@@ -53,7 +53,7 @@ def delivery(gossip: Gossip, now: float, previous_at: float) -> Delivery:
     return Delivery.TO_SOME if len(lacking) > len(awaited) or not links else Delivery.TO_ALL
 
 
-def wait_for_calls_s(gossip: Gossip, sent_at: float) -> float:
+def wait_for_calls_s(gossip: UpdateSpreader, sent_at: float) -> float:
     """Return how much sooner the latest update would have arrived if every link had two ways.
 
     On a one-way link it waits for the next call, however small it is and however fast the line.
@@ -63,7 +63,7 @@ def wait_for_calls_s(gossip: Gossip, sent_at: float) -> float:
     return max(one.confirmed_at for one in links) - max(sent_at, *sooner) if links else 0.0
 
 
-def wait_for_silent_s(gossip: Gossip, sent_at: float, now: float) -> float:
+def wait_for_silent_s(gossip: UpdateSpreader, sent_at: float, now: float) -> float:
     """Return for how long the latest update has waited in vain, since its last confirmation.
 
     A neighbour that is silent may be stalled. If its line is slow, it is awaited next time.
@@ -72,14 +72,14 @@ def wait_for_silent_s(gossip: Gossip, sent_at: float, now: float) -> float:
     return now - confirmed_at if confirmed_at >= sent_at else 0.0
 
 
-def unconfirmed(gossip: Gossip) -> int:
+def unconfirmed(gossip: UpdateSpreader) -> int:
     """Return the batches of this node's updates that most neighbours are not known to hold."""
     links = _neighbours(gossip)
     held = [link.rows.get(gossip.stream, NO_ROW).batches for link in links]
     return max(gossip.log.batches.get(gossip.stream, 0) - median_high(held), 0) if held else 0
 
 
-def staleness(gossip: Gossip, author: str, *, if_relayed: int) -> int:
+def staleness(gossip: UpdateSpreader, author: str, *, if_relayed: int) -> int:
     """Return the batches of this node's updates that a far neighbour lacked at its latest word.
 
     It is 0 for a near one: those that wait for each other's updates do not swing.
@@ -91,12 +91,12 @@ def staleness(gossip: Gossip, author: str, *, if_relayed: int) -> int:
     return if_relayed
 
 
-def is_held_back(gossip: Gossip, now: float) -> bool:
+def is_held_back(gossip: UpdateSpreader, now: float) -> bool:
     """Whether a neighbour asks this node to wait with its next update."""
     return any(link.said.is_backed_up for link in gossip.live_links(now))
 
 
-def is_far_behind(gossip: Gossip, now: float) -> bool:
+def is_far_behind(gossip: UpdateSpreader, now: float) -> bool:
     """Whether so many updates are on their way here that steps would be of an old model."""
     most = _FAR_BEHIND + gossip.log.under_way
     for link in gossip.live_links(now):
@@ -107,7 +107,7 @@ def is_far_behind(gossip: Gossip, now: float) -> bool:
     return any(gossip.has_same_history(link) and _has_own_training(gossip, link) for link in heeded)
 
 
-def _has_earlier_training(gossip: Gossip, link: Link) -> bool:
+def _has_earlier_training(gossip: UpdateSpreader, link: Link) -> bool:
     """Whether this member has yet to train, and lacks batches that a neighbour had when they met.
 
     A backlog does not arrive in the order of its training, so a part of it may be worse than none.
@@ -121,7 +121,7 @@ def _has_earlier_training(gossip: Gossip, link: Link) -> bool:
     )
 
 
-def _has_own_training(gossip: Gossip, link: Link) -> bool:
+def _has_own_training(gossip: UpdateSpreader, link: Link) -> bool:
     """Whether a neighbour has batches of this member that it has lost in a restart.
 
     A step before they are back would part the two histories, and so cost a whole model on the line.
@@ -130,13 +130,13 @@ def _has_own_training(gossip: Gossip, link: Link) -> bool:
     return any(one[0] == me and row.batches > batches.get(one, 0) for one, row in link.rows.items())
 
 
-def _lead_of(gossip: Gossip, link: Link) -> int:
+def _lead_of(gossip: UpdateSpreader, link: Link) -> int:
     """The most updates of one stream that a neighbour has, and this node lacks."""
     counts = gossip.log.counts
     return max((row.held - counts.get(one, 0) for one, row in link.rows.items()), default=0)
 
 
-def neighbours_ahead(gossip: Gossip) -> set[str]:
+def neighbours_ahead(gossip: UpdateSpreader) -> set[str]:
     """Return the ids of those whose snapshot or updates this node lacks."""
     return {
         peer
@@ -145,7 +145,7 @@ def neighbours_ahead(gossip: Gossip) -> set[str]:
     }
 
 
-def is_level(gossip: Gossip, now: float) -> bool:
+def is_level(gossip: UpdateSpreader, now: float) -> bool:
     """Whether the weights have all updates that any neighbour has spoken of, or has yet to."""
     if gossip.source or gossip.replica.waiting:
         return False

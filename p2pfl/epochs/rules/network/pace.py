@@ -16,7 +16,7 @@ import math
 from collections.abc import Sequence
 
 from p2pfl.epochs.rules.local.budget import cheap_bytes
-from p2pfl.epochs.rules.model.products import Matrix
+from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.epochs.rules.model.update import BYTES_MAX
 from p2pfl.epochs.rules.network.capacity import Capacity
 from p2pfl.gossip.rules.pace import SHARE
@@ -58,7 +58,7 @@ class UpdatePace:
         capacity: tells whether the line is too small for the members.
     """
 
-    def __init__(self, size: int, least_s: float, matrices: Sequence[Matrix] = ()) -> None:
+    def __init__(self, size: int, least_s: float, matrices: Sequence[MatrixPlace] = ()) -> None:
         # in `transformer`, half of the values cost more time than a third, and gained nothing
         self._largest = min(max(size // 3, _ROOMY_VALUES), BYTES_MAX // 2)
         self._cheap = min(max(cheap_bytes(size, matrices), _ROOMY_VALUES), self._largest)

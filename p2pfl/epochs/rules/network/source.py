@@ -16,8 +16,8 @@ from collections.abc import Callable, Collection, Mapping
 import numpy as np
 
 from p2pfl.core.parameters import chunks, is_finite, squared
-from p2pfl.epochs.rules.model.replica import Replica
-from p2pfl.epochs.rules.model.snapshot import Download, Snapshot
+from p2pfl.epochs.rules.model.replica import CommonReplica
+from p2pfl.epochs.rules.model.snapshot import CommonSnapshot, SnapshotDownload
 from p2pfl.epochs.rules.model.update import BYTES_MAX, Stream
 from p2pfl.epochs.rules.network.link import NO_ROW, Link
 from p2pfl.gossip.rules.exchange.byzantine import CORRUPT_FACTOR
@@ -29,7 +29,7 @@ _DOWNLOAD_LOG_MODELS = 4
 
 
 def gives_way(
-    replica: Replica, link: Link, is_coming: Callable[[Stream], bool], *, loses_ties: bool
+    replica: CommonReplica, link: Link, is_coming: Callable[[Stream], bool], *, loses_ties: bool
 ) -> bool:
     """Whether a node needs a neighbour's snapshot.
 
@@ -59,7 +59,7 @@ def best_source(ahead: Mapping[str, Link], source: str) -> str:
     return max(ahead, key=lambda peer: (peer == source, ahead[peer].said.rank), default="")
 
 
-def can_finish(download: Download, link: Link | None, now: float) -> bool:
+def can_finish(download: SnapshotDownload, link: Link | None, now: float) -> bool:
     """Whether a download is to go on, given the link to its source if that is still in the run."""
     if download.is_whole:
         return True
@@ -71,7 +71,7 @@ def can_finish(download: Download, link: Link | None, now: float) -> bool:
     return has_that_model and download.log.nbytes < most_bytes
 
 
-def flaw_of(snapshot: Snapshot, replica: Replica) -> str:
+def flaw_of(snapshot: CommonSnapshot, replica: CommonReplica) -> str:
     """Say why a whole snapshot is corrupt by the checks of gossip; empty if it is not."""
     own = theirs = 0.0
     with np.errstate(over="ignore", invalid="ignore"):
@@ -91,7 +91,9 @@ def flaw_of(snapshot: Snapshot, replica: Replica) -> str:
     return ""
 
 
-def is_still_wanted(offered: Snapshot, wanted: Collection[bytes], replica: Replica) -> bool:
+def is_still_wanted(
+    offered: CommonSnapshot, wanted: Collection[bytes], replica: CommonReplica
+) -> bool:
     """Whether a source keeps its snapshot, given the names of those that it is asked for."""
     if offered.name in wanted:
         return True

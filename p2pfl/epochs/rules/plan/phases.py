@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 
-class Phase(Enum):
+class MemberPhase(Enum):
     """Where a member is in its run."""
 
     GATHERING = auto()
@@ -50,19 +50,25 @@ class Event(Enum):
     FAILURE = auto()
 
 
-BEFORE_END = frozenset({Phase.GATHERING, Phase.TRAINING, Phase.PAUSED})
-_RUNNING = frozenset(Phase) - {Phase.DONE, Phase.FAILED}
+BEFORE_END = frozenset({MemberPhase.GATHERING, MemberPhase.TRAINING, MemberPhase.PAUSED})
+_RUNNING = frozenset(MemberPhase) - {MemberPhase.DONE, MemberPhase.FAILED}
 
-TRANSITIONS: Mapping[Event, tuple[frozenset[Phase], Phase]] = {
-    Event.MAY_TRAIN: (BEFORE_END, Phase.TRAINING),
-    Event.MUST_WAIT: (BEFORE_END, Phase.PAUSED),
-    Event.NEXT_RUN: (BEFORE_END, Phase.GATHERING),
-    Event.END: (BEFORE_END, Phase.CLOSING),
-    Event.HAS_LAST_UPDATES: (frozenset({Phase.CLOSING}), Phase.SEALING),
-    Event.LACKS_LAST_UPDATES: (frozenset({Phase.SEALING}), Phase.CLOSING),  # a member has returned
-    Event.SEAL: (frozenset({Phase.CLOSING, Phase.SEALING}), Phase.SEALED),
-    Event.MAY_LEAVE: (_RUNNING, Phase.DONE),  # without a seal, if the swarm is too large for one
-    Event.FAILURE: (_RUNNING, Phase.FAILED),
+TRANSITIONS: Mapping[Event, tuple[frozenset[MemberPhase], MemberPhase]] = {
+    Event.MAY_TRAIN: (BEFORE_END, MemberPhase.TRAINING),
+    Event.MUST_WAIT: (BEFORE_END, MemberPhase.PAUSED),
+    Event.NEXT_RUN: (BEFORE_END, MemberPhase.GATHERING),
+    Event.END: (BEFORE_END, MemberPhase.CLOSING),
+    Event.HAS_LAST_UPDATES: (frozenset({MemberPhase.CLOSING}), MemberPhase.SEALING),
+    Event.LACKS_LAST_UPDATES: (
+        frozenset({MemberPhase.SEALING}),
+        MemberPhase.CLOSING,
+    ),  # a member has returned
+    Event.SEAL: (frozenset({MemberPhase.CLOSING, MemberPhase.SEALING}), MemberPhase.SEALED),
+    Event.MAY_LEAVE: (
+        _RUNNING,
+        MemberPhase.DONE,
+    ),  # without a seal, if the swarm is too large for one
+    Event.FAILURE: (_RUNNING, MemberPhase.FAILED),
 }
 """For each event, the phases that it leads out of, and where to. In any other, the phase stays."""
 
@@ -81,7 +87,7 @@ class Course:
         last_words: tell the user how it has come to DONE or FAILED.
     """
 
-    phase: Phase = Phase.GATHERING
+    phase: MemberPhase = MemberPhase.GATHERING
     has_begun: bool = False
     waiting: str = "starting"
     ending: str = ""
@@ -114,7 +120,7 @@ class Course:
         if has_finished_alone:
             # its model has a whole plan of work, and would replace that of members in mid-run
             self.has_finished_alone, self.shares_updates = True, False
-        if self.phase is not Phase.FAILED:
+        if self.phase is not MemberPhase.FAILED:
             self.waiting = ""
         self._take(Event.END)
 

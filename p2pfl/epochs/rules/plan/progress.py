@@ -21,7 +21,7 @@ from collections.abc import Container, Iterable, Mapping
 from fractions import Fraction
 from typing import NamedTuple
 
-from p2pfl.epochs.rules.model.update import Entry
+from p2pfl.epochs.rules.model.update import LogEntry
 from p2pfl.epochs.rules.plan.seats import Seat, heir_of
 
 DONE = 2**62
@@ -33,7 +33,7 @@ STARTS_PER_INCARNATION = 1 << 24
 
 
 class Work(NamedTuple):
-    """What one member has done, over all its streams; the points are as in `Entry`.
+    """What one member has done, over all its streams; the points are as in `LogEntry`.
 
     Attributes:
         has_joined: since its latest start, it has published an update of this model.
@@ -61,7 +61,7 @@ class Work(NamedTuple):
         return self.plan**2
 
 
-def work_of(seats: Mapping[str, Seat], entries: Iterable[Entry]) -> dict[str, Work]:
+def work_of(seats: Mapping[str, Seat], entries: Iterable[LogEntry]) -> dict[str, Work]:
     """Add up the streams of each member, in terms of its present plan; by key."""
     work = {key: Work(seat) for key, seat in seats.items() if not seat.successor}
     for entry in sorted(entries, key=lambda one: (one.author in work, one.start)):
@@ -97,7 +97,7 @@ def shares_of(work: Mapping[str, Work], power: float) -> dict[str, float]:
 
 
 class Trained(NamedTuple):
-    """The batches that one process has counted, and the points of `Entry` after the last."""
+    """The batches that one process has counted, and the points of `LogEntry` after the last."""
 
     batches: int = 0
     reached: int = 0

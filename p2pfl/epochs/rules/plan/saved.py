@@ -16,7 +16,7 @@ from p2pfl.core.wire.fields import ADDED, count_to, packed, parsed, raw
 from p2pfl.core.wire.messages import Count
 from p2pfl.epochs.rules.model.records import pack, unpacker
 from p2pfl.epochs.rules.model.snapshot import History
-from p2pfl.epochs.rules.model.update import Entry
+from p2pfl.epochs.rules.model.update import LogEntry
 from p2pfl.epochs.rules.plan.progress import DONE, STARTS_PER_INCARNATION
 from p2pfl.epochs.rules.plan.seats import Seat, Seats
 from p2pfl.errors import WireError
@@ -74,6 +74,6 @@ def _from_map(data: bytes, names: Mapping[str, str]) -> Saved:
                 Seat(node, started, next(heirs, key) if is_replaced else "", name, plan, 1)
             )
             start = started * STARTS_PER_INCARNATION
-            entries.append(Entry(key, start, 1, batches=batches, reached=min(reached, DONE)))
+            entries.append(LogEntry(key, start, 1, batches=batches, reached=min(reached, DONE)))
     run = _MAP_HEAD.unpack_from(data)[0]
     return Saved(run, tuple(seats), History(b"", 0, 0, tuple(entries)))

@@ -70,7 +70,7 @@ def heir_of(key: str, seats: Mapping[str, Seat]) -> str:
     return key
 
 
-class Roster:
+class SeatTable:
     """The seats that one node knows.
 
     Attributes:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
 
-from p2pfl.epochs.rules.model.update import Entry
+from p2pfl.epochs.rules.model.update import LogEntry
 from p2pfl.epochs.rules.plan.progress import DONE, LONG, Work
 
 NOTABLE = 0.05
@@ -28,8 +28,8 @@ _UNDER_WAY = DONE // 20
 """The others pause so early for a member, since each knows only the updates that have arrived."""
 
 
-def missed_after(last: Entry, work: Work, all_batches: int, excused_until: int = 0) -> int:
-    """Return `Entry.missed` of the update that follows `last`, and adds `work.batches`.
+def missed_after(last: LogEntry, work: Work, all_batches: int, excused_until: int = 0) -> int:
+    """Return `LogEntry.missed` of the update that follows `last`, and adds `work.batches`.
 
     Args:
         excused_until: see `SwarmProgress.pause`.
@@ -124,8 +124,8 @@ def in_sight(work: Work, progress: int, known_since: int) -> str:
 
 
 def taken_up(
-    work: Mapping[str, Work], entries: Iterable[Entry], signers: Container[str]
-) -> tuple[Entry, ...]:
+    work: Mapping[str, Work], entries: Iterable[LogEntry], signers: Container[str]
+) -> tuple[LogEntry, ...]:
     """Return the entries with which a partial run goes back to where it lost a member.
 
     The model keeps its later steps, but they no longer count, so all go through the rest of the
@@ -141,7 +141,7 @@ def taken_up(
             point = min(point, one.reached)
     starts = {entry.author: entry.start for entry in sorted(entries)}
     return tuple(
-        Entry(
+        LogEntry(
             key,
             starts.get(key, 0),
             1,

@@ -29,7 +29,7 @@ TEACHER_EXTENSION = "teacher"
 """With this, a `Pull` asks for an earlier model; see `absence/handover.py`."""
 
 
-class Transfer(Enum):
+class Fetching(Enum):
     """Mixing goes on while a small model is pulled, and stops while a large one is downloaded."""
 
     PULL = auto()
@@ -48,7 +48,7 @@ class CatchUpState:
         self._is_behind = False
         self._is_stale = False
         self._older: tuple[str, int] | None = None
-        self._transfer: Transfer | None = None
+        self._transfer: Fetching | None = None
 
     @property
     def is_behind(self) -> bool:
@@ -68,7 +68,7 @@ class CatchUpState:
     @property
     def is_downloading(self) -> bool:
         """Whether a large model is being fetched; meanwhile the node mixes nothing."""
-        return self._transfer is Transfer.DOWNLOAD
+        return self._transfer is Fetching.DOWNLOAD
 
     def is_due(self, age: int, others_age: int) -> bool:
         """Whether a model of this age should catch up with one of `others_age`."""
@@ -106,7 +106,7 @@ class CatchUpState:
         return older
 
     @contextmanager
-    def fetching(self, transfer: Transfer) -> Iterator[None]:
+    def fetching(self, transfer: Fetching) -> Iterator[None]:
         """Hold the only transfer. However it ends, the node stops waiting for an older model."""
         self._transfer = transfer
         try:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO, LOW_RANK, NEAR, near, round_trip_nbytes
-from p2pfl.core.links.links import Basis, Choice
+from p2pfl.core.links.links import Basis, ExchangeChoice
 from p2pfl.core.parameters import Layout
 from p2pfl.gossip.rules.links.costs import cycle_cost_s
 from p2pfl.gossip.rules.low_rank.shapes import Shapes, shapes_of
@@ -39,7 +39,7 @@ class _Kind(NamedTuple):
     cost_s: float
 
 
-class Budget:
+class ExchangeBudget:
     """The budget of a model with so many exchanges a cycle.
 
     Attributes:
@@ -59,7 +59,7 @@ class Budget:
             )
         ]
 
-    def choose(self, rate: float, latency_s: float, least_s: float) -> Choice:
+    def choose(self, rate: float, latency_s: float, least_s: float) -> ExchangeChoice:
         """Return the exchange for a link, and its cycle.
 
         Args:
@@ -68,7 +68,7 @@ class Budget:
             least_s: the shortest cycle that the node's steps and settings allow.
         """
         if not rate:
-            return Choice(LOW_RANK, 1.0, Basis.LINK_RATE, least_s, RANK)
+            return ExchangeChoice(LOW_RANK, 1.0, Basis.LINK_RATE, least_s, RANK)
         rate /= self._exchanges
         options = []
         for kind in self._kinds:
@@ -80,7 +80,7 @@ class Budget:
             cycle_s = max(waits.values())  # the pace adds what it measures of the processor
             waits[Basis.PROCESSOR] = kind.cost_s / SHARE
             basis = max(waits, key=waits.__getitem__)
-            choice = Choice(kind.codec, 1.0, basis, cycle_s)
+            choice = ExchangeChoice(kind.codec, 1.0, basis, cycle_s)
             options.append((kind.worth / waits[basis], waits[basis], choice))
         _, best_s, best = max(options, key=itemgetter(0))
         if best.codec != LOW_RANK:
@@ -106,11 +106,11 @@ def allows_low_rank(config: NodeConfig) -> bool:
     return is_free and not config.is_private and config.fault_model != "byzantine"
 
 
-def budget_of(config: NodeConfig, layout: Layout) -> Budget | None:
+def budget_of(config: NodeConfig, layout: Layout) -> ExchangeBudget | None:
     """Return a node's budget, if it is free to choose and low rank at least halves an exchange."""
     if not allows_low_rank(config):
         return None
     most_bytes = round_trip_nbytes(NEAR, layout.size) / 2
     found = (shapes_of(layout, rank) for rank in (RANK, *_HIGHER_RANKS))
     ranks = {one.rank: one for one in found if one is not None and _mean_nbytes(one) <= most_bytes}
-    return Budget(ranks, asked_exchanges(config)) if RANK in ranks else None
+    return ExchangeBudget(ranks, asked_exchanges(config)) if RANK in ranks else None

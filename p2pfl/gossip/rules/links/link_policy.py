@@ -14,10 +14,10 @@ from p2pfl.core.lateness import is_due_to_stalls
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.links import links
 from p2pfl.core.links.cpu_load import IDLE, LoadMeter
-from p2pfl.core.links.links import Basis, Choice, PeerTimes
+from p2pfl.core.links.links import Basis, ExchangeChoice, PeerTimes
 from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.parameters.parts import units_in
-from p2pfl.gossip.rules.links.budget import Budget
+from p2pfl.gossip.rules.links.budget import ExchangeBudget
 from p2pfl.gossip.rules.links.repeats import Repeats
 
 LARGE_BYTES = 1 << 15
@@ -115,7 +115,7 @@ class LinkPolicy:
         """Send parts again to a peer that needed one whole model."""
         self._wants_whole.pop(peer, None)
 
-    def choose(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
+    def choose(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> ExchangeChoice:
         """Return how the next exchange with `peer` would be sent.
 
         Args:
@@ -124,7 +124,7 @@ class LinkPolicy:
         """
         return self._choose(peer, self.budget_bytes(peer, cycle_s), plan_bytes_per_s)
 
-    def _choose(self, peer: str, budget: float, plan_bytes_per_s: float | None) -> Choice:
+    def _choose(self, peer: str, budget: float, plan_bytes_per_s: float | None) -> ExchangeChoice:
         codec = self._config.codec
         share = 1.0
         basis = Basis.CONFIGURED
@@ -144,10 +144,10 @@ class LinkPolicy:
             rate = max(rate, min(rate * self._slowdown(link), links.MEDIUM_BYTES_PER_S))
             codec, share = links.choose(self._size, budget, rate)
         if self.needs_whole(peer):
-            return Choice(standalone(codec), 1.0, basis)
-        return Choice(codec, min(share, self._config.part), basis)
+            return ExchangeChoice(standalone(codec), 1.0, basis)
+        return ExchangeChoice(codec, min(share, self._config.part), basis)
 
-    def budgeted(self, peer: str, budget: Budget, least_s: float) -> Choice | None:
+    def budgeted(self, peer: str, budget: ExchangeBudget, least_s: float) -> ExchangeChoice | None:
         """Return the budget's choice for an exchange that begins; None leaves it to `commit`."""
         if self.needs_whole(peer):
             return None
@@ -164,7 +164,7 @@ class LinkPolicy:
         link.choice = choice
         return choice
 
-    def last_choice(self, peer: str, seconds: float) -> Choice:
+    def last_choice(self, peer: str, seconds: float) -> ExchangeChoice:
         """Return an exchange of a node that leaves: as much as the link carries in this time.
 
         It is not in the near codec, whose ranges know nothing of the distance that low rank leaves.
@@ -174,11 +174,13 @@ class LinkPolicy:
             rate = min(rate, self._latest_rate)
         codec = "float32" if rate >= links.FAST_BYTES_PER_S else "int8"
         nbytes = max(rate * seconds, links.LEAST_BYTES)
-        return Choice(
+        return ExchangeChoice(
             codec, min(nbytes / round_trip_nbytes(codec, self._size), 1.0), Basis.CONFIGURED
         )
 
-    def may_carry_more(self, peer: str, choice: Choice, budget: Budget, least_s: float) -> bool:
+    def may_carry_more(
+        self, peer: str, choice: ExchangeChoice, budget: ExchangeBudget, least_s: float
+    ) -> bool:
         """Whether a higher rate would change the budget's choice, and the link may have one."""
         link = self._times.of(peer)
         if link.is_measured or choice.basis is Basis.RATE_LIMIT:
@@ -187,7 +189,7 @@ class LinkPolicy:
         is_ideal = (ideal.codec, ideal.rank) == (choice.codec, choice.rank)
         return choice.basis is Basis.LINK_RATE or not is_ideal
 
-    def commit(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> Choice:
+    def commit(self, peer: str, cycle_s: float, plan_bytes_per_s: float | None) -> ExchangeChoice:
         """As `choose`, for an exchange that begins: unmeasured links inherit its budget."""
         link = self._times.of(peer)
         budget = self.budget_bytes(peer, cycle_s)
@@ -212,7 +214,7 @@ class LinkPolicy:
         is_whole = choice.share == 1 or units_in(self._size) == 1
         return is_whole and self._config.mixing_weight == 0.5 and not self._is_robust
 
-    def on_partial_exchange(self, choice: Choice) -> Choice:
+    def on_partial_exchange(self, choice: ExchangeChoice) -> ExchangeChoice:
         """Return `choice`, or now and then as many bytes uncompressed (`_REMEASURE_EVERY`)."""
         self._partial_exchanges += 1
         is_measured = choice.basis not in (Basis.CONFIGURED, Basis.DATA_PLAN)
@@ -220,7 +222,7 @@ class LinkPolicy:
             return choice
         size = self._size
         ratio = round_trip_nbytes(choice.codec, size) / round_trip_nbytes("float32", size)
-        return Choice("float32", choice.share * ratio, choice.basis)
+        return ExchangeChoice("float32", choice.share * ratio, choice.basis)
 
     def budget_bytes(self, peer: str, cycle_s: float) -> float:
         """The payload bytes that a link moves in an exchange's share of a cycle."""

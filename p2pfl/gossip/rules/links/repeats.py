@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.codecs import NEAR
-from p2pfl.core.links.links import Choice
+from p2pfl.core.links.links import ExchangeChoice
 from p2pfl.core.parameters import LARGE_VALUES, Vector
 from p2pfl.core.parameters.parts import FlowWatcher, bitmap_of, size_of, unit_of, units_in, units_of
 
@@ -70,7 +70,7 @@ class Repeats:
         return [measure]
 
     def is_needless(
-        self, peer: str, choice: Choice, part: bytes, own_steps: int, update_norm: float
+        self, peer: str, choice: ExchangeChoice, part: bytes, own_steps: int, update_norm: float
     ) -> bool:
         """Whether an exchange can leave this part out, given a training update's l2 norm."""
         if not _is_whole(choice) or self._latest_flow != (peer, own_steps):
@@ -83,7 +83,7 @@ class Repeats:
             return False
         return math.sqrt(sampled.mean() * self._squares.size) <= _NEGLIGIBLE * update_norm
 
-    def sample(self, choice: Choice, own_steps: int, rng: np.random.Generator) -> bytes:
+    def sample(self, choice: ExchangeChoice, own_steps: int, rng: np.random.Generator) -> bytes:
         """Return the part to exchange first; empty if the exchange needs no sample."""
         if not self.applies or not _is_whole(choice) or own_steps != self._told_steps:
             return b""
@@ -106,5 +106,5 @@ class Repeats:
         self._told_steps = own_steps
 
 
-def _is_whole(choice: Choice) -> bool:
+def _is_whole(choice: ExchangeChoice) -> bool:
     return choice.share == 1 and choice.codec != NEAR

@@ -69,7 +69,7 @@ class Matrix(NamedTuple):
         return fits and rank * (short + long / 2 / _NEAR_BYTES) < short * long
 
 
-class Piece(NamedTuple):
+class MatrixRows(NamedTuple):
     """Some rows of a matrix.
 
     Attributes:
@@ -103,7 +103,7 @@ class Shapes:
         )
         self.places: list[slice] = []
         self.values = 0
-        self.chunks: list[tuple[slice, list[Piece]]] = [(slice(0, 0), [])]
+        self.chunks: list[tuple[slice, list[MatrixRows]]] = [(slice(0, 0), [])]
         done = 0
         for number, matrix in enumerate(matrices):
             self._add(None, Matrix(done, matrix.start - done, 1))
@@ -151,7 +151,7 @@ class Shapes:
                 continue
             count = max(count, 1)
             rows, added = slice(offset + first, offset + first + count), count * matrix.columns
-            pieces.append(Piece(number, rows, slice(filled, filled + added)))
+            pieces.append(MatrixRows(number, rows, slice(filled, filled + added)))
             self.chunks[-1] = slice(at.start, at.stop + added), pieces
             first += count
         before = self.values

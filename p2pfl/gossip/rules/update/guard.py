@@ -25,7 +25,7 @@ SHARE_MIN = 1 / 32
 _SMOOTHING, _SETTLED_CYCLES = 0.15, 5
 
 
-class Guard:
+class SpikeGuard:
     """Watches the updates of the cycles in which the momentum acts.
 
     Attributes:

@@ -43,7 +43,7 @@ from p2pfl.gossip.rules.update.momentum import (
     OwnSteps,
     QuasiGlobalMomentum,
 )
-from p2pfl.gossip.rules.update.trust import Trust
+from p2pfl.gossip.rules.update.trust import TrustRatio
 
 if TYPE_CHECKING:
     from p2pfl.core.update.moments import SharedMoments
@@ -82,7 +82,7 @@ def choose_rule(config: NodeConfig, learner: LearnerTraits, saved: SavedTerms) -
         momentum=Momentum(estimate, beta_among, is_plain_sgd=learner.is_plain_sgd),
         ceiling=ceiling,
         # m and share: the momentum and spikes move the weights by at most a share of their norm
-        trust=Trust(learner.layout) if chooses_beta else None,
+        trust=TrustRatio(learner.layout) if chooses_beta else None,
         # c: steps stop doing what mixing keeps undoing
         correction=correction if config.corrects_drift else None,
         # inside the optimizer: Adam's second moments are averaged with those of peers
@@ -121,7 +121,7 @@ class UpdateRule:
     schedule: Schedule = field(default_factory=Schedule)
     momentum: Momentum
     ceiling: Ceiling = field(default_factory=Ceiling)
-    trust: Trust | None = None
+    trust: TrustRatio | None = None
     correction: DriftCorrection | None = None
     shared_moments: SharedMoments | None = None
     batch_norm: BatchNormStage | None = None

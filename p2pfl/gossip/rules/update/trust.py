@@ -24,7 +24,7 @@ import numpy as np
 
 from p2pfl.core.parameters import Layout, Vector, chunks, squared
 from p2pfl.core.update.base import Base, Delta
-from p2pfl.gossip.rules.update.guard import Guard
+from p2pfl.gossip.rules.update.guard import SpikeGuard
 
 TRUST_RATIO = 0.003
 """A higher one lets deep networks outgrow their rate, and a lower one slows healthy runs."""
@@ -33,7 +33,7 @@ NORM_MIN = 1.0
 initialised. Otherwise one that starts at zero, as a bias or LoRA's B does, gets no momentum."""
 
 
-class Trust:
+class TrustRatio:
     """Bounds the spikes of a layout's updates, and the momentum of each of its arrays.
 
     Attributes:
@@ -41,7 +41,7 @@ class Trust:
     """
 
     def __init__(self, layout: Layout) -> None:
-        self.guard = Guard()
+        self.guard = SpikeGuard()
         self._trained_size = layout.trained_size
         self._ends = list(accumulate(entry.size for entry in layout.entries))
 

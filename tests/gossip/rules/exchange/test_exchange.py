@@ -29,7 +29,7 @@ from p2pfl.core.wire.messages import (
     Refused,
 )
 from p2pfl.gossip.rules.exchange import GossipState
-from p2pfl.gossip.rules.exchange.catch_up import Transfer
+from p2pfl.gossip.rules.exchange.catch_up import Fetching
 from p2pfl.gossip.rules.update.correction import DriftCorrection
 from tests.core.world import (
     World,
@@ -427,9 +427,9 @@ def test_a_node_begins_no_exchange_while_behind_downloading_or_out_of_weight():
     state = gossip_state(constant(0))
     state.catching_up.fall_behind()
     assert not state.can_initiate()
-    with state.catching_up.fetching(Transfer.PULL):
+    with state.catching_up.fetching(Fetching.PULL):
         assert state.max_reply_weight() > 0
-    with state.catching_up.fetching(Transfer.DOWNLOAD):
+    with state.catching_up.fetching(Fetching.DOWNLOAD):
         assert (state.can_initiate(), state.max_reply_weight()) == (False, 0)
     initiate(state, "j", 0.0)
     assert state.can_initiate()

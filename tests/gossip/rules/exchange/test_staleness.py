@@ -12,7 +12,7 @@ from p2pfl.core.generations import age_of
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of
 from p2pfl.core.wire.messages import Cancelled, CatchUp, Flow
 from p2pfl.errors import ConfigError
-from p2pfl.gossip.rules.exchange.catch_up import Transfer
+from p2pfl.gossip.rules.exchange.catch_up import Fetching
 from p2pfl.gossip.rules.exchange.staleness import Staleness, TrainingTime
 from tests.core.world import gossip_state, initiate, respond, run_all, settle
 
@@ -132,7 +132,7 @@ def test_a_part_makes_the_sleeper_download_before_it_mixes_again(order):
     young.catching_up.on_current()
     assert (young.can_initiate(), old.can_initiate()) == (False, True)
     assert young.catching_up.take_older()[1] == 1000
-    with young.catching_up.fetching(Transfer.PULL):
+    with young.catching_up.fetching(Fetching.PULL):
         young.catching_up.on_current()
         assert young.kept_share(1000) == pytest.approx(PLACE**4)
     assert isinstance(exchange(*pair[::order], HALF), Flow), "if the download has failed"

@@ -8,9 +8,9 @@ import pytest
 
 from p2pfl.core.parameters import Entry, Layout, chunks
 from p2pfl.core.update.base import Base
-from p2pfl.gossip.rules.update.guard import RECOVERY_CYCLES, SHARE_MIN, SPIKE, Guard
+from p2pfl.gossip.rules.update.guard import RECOVERY_CYCLES, SHARE_MIN, SPIKE, SpikeGuard
 from p2pfl.gossip.rules.update.momentum import LONG_CYCLE
-from p2pfl.gossip.rules.update.trust import NORM_MIN, TRUST_RATIO, Trust
+from p2pfl.gossip.rules.update.trust import NORM_MIN, TRUST_RATIO, TrustRatio
 from p2pfl.node.status import describe
 from tests.node.swarm import Quadratic, virtual
 
@@ -21,7 +21,7 @@ WEIGHTS = np.float32([50, 5, 0]).repeat(4)
 @pytest.mark.parametrize("loss_scale", [1e-6, 1, 1e6])
 def test_each_array_has_its_own_bound_and_one_of_zeros_has_a_floor(loss_scale):
     rate, momentum = 0.1 / loss_scale, loss_scale * np.float32([-9, 0.001, 9]).repeat(4)
-    Trust(LAYOUT).bound(rate, slice(0, 12), momentum, WEIGHTS)
+    TrustRatio(LAYOUT).bound(rate, slice(0, 12), momentum, WEIGHTS)
     steps = np.repeat([-50 * TRUST_RATIO, 0.0001, TRUST_RATIO * NORM_MIN / 2], 4)
     assert rate * momentum == pytest.approx(steps)
 
@@ -30,12 +30,12 @@ def test_each_array_has_its_own_bound_and_one_of_zeros_has_a_floor(loss_scale):
 def test_chunks_may_cut_arrays_anywhere(piece):
     weights, momentum = np.float32([50, 5, 20]).repeat(4), np.full(12, 9, np.float32)
     for at in chunks(12, piece):
-        Trust(LAYOUT).bound(1, at, momentum[at], weights[at])
+        TrustRatio(LAYOUT).bound(1, at, momentum[at], weights[at])
     assert momentum == pytest.approx(TRUST_RATIO * weights)
 
 
 def share_after(lengths, steps=10, guard=None):
-    guard = guard or Guard()
+    guard = guard or SpikeGuard()
     for length in lengths:
         guard.on_update(length, steps)
     return guard.share
@@ -50,13 +50,13 @@ def test_each_spike_halves_the_share_however_large_the_one_before(scale):
 
 
 def test_the_share_recovers_after_new_data_have_lengthened_the_updates_for_good():
-    guard = Guard()
+    guard = SpikeGuard()
     assert share_after([1] * 10 + [100] * 10, guard=guard) == SHARE_MIN
     assert share_after([100] * 6 * RECOVERY_CYCLES, guard=guard) == 1
 
 
 def test_a_longer_cycle_and_the_first_peer_make_no_spike():
-    guard = Guard()
+    guard = SpikeGuard()
     share_after([1] * 10, guard=guard)
     assert share_after([5], steps=50, guard=guard) == 1
     guard.forget_updates()
@@ -79,7 +79,7 @@ TRUSTED = 10 * TRUST_RATIO * 50
     [(TRUSTED, 100, SPIKE * TRUSTED), (1e-6, 100, TRUSTED), (1e-6, TRUSTED / 2, TRUSTED / 2)],
 )
 def test_a_spike_is_shortened_only_as_far_as_it_exceeds_the_ratio(usual, spike, applied):
-    trust = Trust(Layout((Entry("weight", (4,)), Entry("norm.running_mean", (4,)))))
+    trust = TrustRatio(Layout((Entry("weight", (4,)), Entry("norm.running_mean", (4,)))))
     assert [admitted(trust, usual) for _ in range(10)] == [1] * 10
     assert admitted(trust, usual, statistics=1e6) == trust.guard.share == 1
     assert spike * admitted(trust, spike) == pytest.approx(applied)
@@ -92,7 +92,7 @@ def test_a_spike_is_shortened_only_as_far_as_it_exceeds_the_ratio(usual, spike, 
 def test_an_update_is_no_spike_if_mixing_has_just_moved_the_weights_farther(
     flow, cycles_later, applied
 ):
-    trust = Trust(Layout((Entry("weight", (4,)), Entry("norm.running_mean", (4,)))))
+    trust = TrustRatio(Layout((Entry("weight", (4,)), Entry("norm.running_mean", (4,)))))
     moves, flows = [1] * 12 + [10], {12 - cycles_later: flow}
     shares = [admitted(trust, move, flow=flows.get(n, (0, 0))) for n, move in enumerate(moves)]
     assert 10 * shares[-1] == pytest.approx(applied)

@@ -7,7 +7,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.products.tables.model.calibration import scale_sums
 from p2pfl.products.tables.model.examiner import Tally
 from p2pfl.products.tables.spec.fitting import fit_spec
-from p2pfl.results.answers import Answers, Draft
+from p2pfl.results.answers import Answers, SealDraft
 from p2pfl.results.rules.statement import shifted
 from tests.products.tables.made_up import learner, patients, site, trained
 from tests.tiers import extended_case
@@ -80,7 +80,7 @@ def timid_swarm(rare=False, classes=2):
 def drafted(learners, weights, change=lambda tallies: tallies):
     """The weights that the first site proposes to sign, and the rounds that this took."""
     answers = Answers(me="a", config=NodeConfig(), learner=learners[0], signer=None)
-    draft = Draft(weights, 0, b"", answers.drafts_among([]))
+    draft = SealDraft(weights, 0, b"", answers.drafts_among([]))
     rounds = 0
     while draft.drafts:
         tallies = change([one.examiner.tally(shifted(*draft[:3])) for one in learners])
