@@ -1,7 +1,7 @@
 """Link policy: what is sent to a peer, how long its reply may take, and what a transfer proves.
 
-`links.py` holds the estimates; this file decides from them. Only the `on_*` methods and `commit`
-change anything.
+`core/links/links.py` holds the estimates; this file decides from them. Only the `on_*` methods and
+`commit` change anything.
 """
 
 from __future__ import annotations
