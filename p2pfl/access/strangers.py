@@ -90,6 +90,10 @@ class Strangers:
             return node.transport.authenticates and peer.swarm == node.config.swarm
         return peer.name_tag == self._name_tag
 
+    def _is_member(self, peer: PeerAnnouncement) -> bool:
+        is_listed = self._holder is not None and peer.node in self._holder.ring.members
+        return is_listed or peer.node in self._node.member_record.known
+
     def _describe(self, peer: PeerAnnouncement, more: str = "") -> str:
         who, swarm = named(peer.name or "", peer.addresses[0]) + more, self._node.config.swarm
         if self._has_replaced_key(peer):

@@ -61,13 +61,17 @@ class FirstDraws(Protocol):
 class Peers(Requests, Protocol):
     """The node's requests, with all that they know of the node; see `node/peers/rpc.py`."""
 
+    me: str
     incarnation: int
     config: NodeConfig
     layout: Layout
     state: GossipState
     learner: Learner
     recorder: Recorder
-    clock: Clock
+
+    @property
+    def clock(self) -> Clock:
+        """That of the node."""
 
     @property
     def trust(self) -> PeerTrust:

@@ -26,8 +26,8 @@ def test_everything_that_the_last_release_documented_works(of_integrations):
 
 
 def test_the_list_has_what_packages_export_and_what_classes_inherit(tmp_path):
-    packages = "codecs", "exchange", "membership", "parameters", "wire"
-    paths = [*(f"core.{package}" for package in packages), "loop.Swarm"]
+    packages = "codecs", "membership", "parameters", "wire"
+    paths = [*(f"core.{package}" for package in packages), "gossip.rules.exchange", "loop.Swarm"]
     (tmp_path / "README.md").write_text("".join(f"::: p2pfl.{path}\n" for path in paths))
     names = {line.split()[1].partition("(")[0] for line in python_lines(tmp_path)}
     assert {

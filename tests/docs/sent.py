@@ -32,7 +32,7 @@ ROWS = claim(
     "number of training rows",
     "number of rows",
     """
-        Note: rows
+        RoundNote: rows
         Packet: samples
         Receipt: rows
         Site: rows
@@ -60,22 +60,22 @@ CLAIMS = [
         ShareUpdates: payload
         SharedUpdates: payload
         status: distance sketch
-        Note: loaded loaded_mark
+        RoundNote: loaded loaded_mark
         extension: first
         """,
     ),
-    claim("a checksum of its loader", "weights", "extension: sources Note: program programs"),
+    claim("a checksum of its loader", "weights", "extension: sources RoundNote: program programs"),
     claim("second moments", "second moments", "extension: moments"),
     claim(
         "name, address",
         "name, address",
         """
         Findings: site
-        Note: name
+        RoundNote: name
         Packet: address name
         Receipt: name
         Rumour: addresses
-        Seat: name
+        RoundSeat: name
         Site: name
         Statement: name
         Summary: site
@@ -114,7 +114,7 @@ CLAIMS = [
     claim(
         "steps that it plans",
         "steps that it plans",
-        "Note: steps Seat: steps Update: steps fact: short steps status: epochs",
+        "RoundNote: steps RoundSeat: steps RoundUpdate: steps fact: short steps status: epochs",
     ),
     claim(
         "privacy budget",
@@ -132,11 +132,11 @@ CLAIMS = [
         """,
     ),
     claim("number of test rows", "held-out rows", "Receipt: test_rows"),
-    claim("optimizer", "optimizer", "Note: optimizer status: optimizer"),
+    claim("optimizer", "optimizer", "RoundNote: optimizer status: optimizer"),
     claim(
         "learning rate",
         "its learning rate and",
-        "Update: rates extension: rate status: learning_rate peak_rate peak_steps",
+        "RoundUpdate: rates extension: rate status: learning_rate peak_rate peak_steps",
     ),
     claim("rows of each class", "rows of each class", "extension: classes away teacher"),
     claim("has decayed", "has decayed", "extension: idle level"),
@@ -147,7 +147,7 @@ CLAIMS = [
         "description of the model",
         """
         CategorySummary: kind levels name
-        Note: settings
+        RoundNote: settings
         NumberSummary: kind name
         Offer: spec
         Refused: description
@@ -190,7 +190,8 @@ PROTOCOL = names("""
     Model: age
     ModelReply: age seq
     NodeStatus: ago_s incarnation node values version
-    Note: adds averages_edits can_fall_back candidate fallback_round has_left incarnation is_done
+    RoundNote: adds averages_edits can_fall_back candidate fallback_round has_left incarnation
+    RoundNote: is_done
         is_sealed members node offer place plan position receipt round_steps run serial wants
     NoteVersion: node version
     Offer: generation is_pinned names_all sites version
@@ -198,7 +199,7 @@ PROTOCOL = names("""
     Packet: body capabilities digests extensions floor incarnation layout recipient refutation
         revocations rumours sender statuses swarm
     Piece: age_s author data name proof size start version
-    Plan: rounds run seats
+    RoundPlan: rounds run seats
     Position: age base missed model round terms
     Probe: target
     Proposal: base candidate drafts shift_at
@@ -211,7 +212,7 @@ PROTOCOL = names("""
     Route: site via
     Rumour: incarnation node refutation status
     Seal: candidate receipts
-    Seat: node
+    RoundSeat: node
     ShareUpdates: most_bytes
     SignedDigest: age digest incarnation node proof seq
     SignedNote: data proof
@@ -222,7 +223,7 @@ PROTOCOL = names("""
     Sync: digest inventory pieces compressed
     Synced: digest inventory pieces compressed
     Term: seat update
-    Update: digest nbytes sets_pace
+    RoundUpdate: digest nbytes sets_pace
     document: ends findings run
     extension: degree directory experiment mean origin reach run trainers values wait
     status: age clock_ms has_lost_start moment

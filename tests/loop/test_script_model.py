@@ -210,7 +210,7 @@ def test_arrays_are_shown_beside_the_own_until_gossip_is_closed(arrays, node, is
 def test_a_report_is_of_the_synced_arrays_until_the_next_step(arrays, node):
     node.state.weights.writable()[:] = 2
     arrays.sync({})
-    node.state.x[:] = 3
+    node.state.weights.writable()[:] = 3
     assert arrays.evaluated(is_best=True) == 2
     arrays.on_step()
     assert arrays.evaluated(is_best=True) == 1

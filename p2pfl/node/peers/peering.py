@@ -28,11 +28,12 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.wire.messages import Ack, Packet, Probe, Reason, Refused, Status
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.node.peers.incompatible import Incompatible
-from p2pfl.node.peers.one_way import METERED_SILENCE_S, OneWayLinks
+from p2pfl.node.peers.one_way import OneWayLinks
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.node.peers.trust import Trust
 from p2pfl.ports import Clock, PeerAnnouncement
 from p2pfl.runtime.recorder import Recorder
+from p2pfl.runtime.requests import METERED_SILENCE_S
 from p2pfl.runtime.work import Spawn
 
 log = logging.getLogger(__name__)

@@ -57,6 +57,8 @@ def download(
 
     rpc = SimpleNamespace(
         call=call,
+        timeout_s=lambda peer, _: state.link_policy.timeout_s(peer, 0),
+        latency_s=lambda peer: state.times.of(peer).latency_s,
         state=state,
         peers=peers,
         config=NodeConfig(),

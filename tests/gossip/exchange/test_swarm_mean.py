@@ -47,7 +47,8 @@ async def test_it_is_the_own_model_before_any_flow_and_stands_still_after_the_la
     await asyncio.sleep(10)
     assert (state.swarm_model() == together).all() and (state.x != own).all()
     state.take_over(own, 10**4)
-    assert state.swarm_model() is own
+    assert state.swarm_model() is state.weights.read()
+    assert state.x is own
 
 
 @virtual
