@@ -24,6 +24,8 @@ five seeds, chance alone gives one row in nine a star, so confirm a surprise on 
     seconds         to a script's end, or to the race's target; inf if a seed misses that
     MB              sent by all, in the whole run or up to that target
 
+--without and --replace name today's modules, so they do not go with a commit that has others.
+
 Finished runs are kept, and used again while the code is the same. The package is copied at the
 start, so you may go on editing it. The data are Python's own library, and Debian's
 dataset-fashion-mnist and fortunes.

@@ -122,7 +122,7 @@ class TaskTrainer(Trainer):
 
 @dataclass
 class _VectorWeights:
-    """The `Weights` of a task: one vector, which ends with the running statistics."""
+    """The `LocalWeights` of a task: one vector, which ends with the running statistics."""
 
     z: Vector
     trained_size: int

@@ -222,7 +222,7 @@ BYTES = "bytes"
 """A part of an update or a model of a lockstep, which is checked once it is whole."""
 
 LOW_RANK, LOW_RANK_FLOW = "low-rank", "low-rank-flow"
-"""The request and the reply of `core/low_rank`, which are checked once they are whole."""
+"""The request and the reply of `gossip/rules/low_rank`, which are checked once they are whole."""
 
 _OPAQUE = Codec(1, 1, _needs_model, _needs_model, lambda _: True)
 _INTERNAL = {**RELATIVE, **dict.fromkeys((LOW_RANK, LOW_RANK_FLOW, BYTES), _OPAQUE)}

@@ -43,7 +43,7 @@ class Apart:
         self._starts_before_end: dict[str, int] = {}
 
     def observe(self, members: Set[str], present: Set[str], restarted: Set[str]) -> None:
-        """Find them among the members; see `Company` for the arguments."""
+        """Find them among the members; see `RunCompany` for the arguments."""
         self.ids = frozenset(
             self._across_a_given_up_wait(self.awaited.union(members - present), restarted)
             | self._across_a_lone_finish(members)

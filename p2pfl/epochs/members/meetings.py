@@ -35,7 +35,7 @@ class Meetings:
         wait_s: how long a call waits for a member that is present.
 
     Attributes:
-        expected: the keys of `Company.expected`.
+        expected: the keys of `RunCompany.expected`.
     """
 
     def __init__(

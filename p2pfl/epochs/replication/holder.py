@@ -42,7 +42,7 @@ _ROUNDING = 1e-6
 
 
 class Holder:
-    """The base class of `Member`, and of a host, which passes updates on without training.
+    """The base class of `EpochsMember`, and of a host, which passes updates on without training.
 
     Attributes:
         gossip: decides what to send and to fetch; its `replica` has the common model.

@@ -56,7 +56,7 @@ class _Term(NamedTuple):
 
 
 class Mirrored:
-    """The `Trained` of parameters that `can_mirror`; use it outside of inference mode.
+    """The `TrainedWeights` of parameters that `can_mirror`; use it outside of inference mode.
 
     Args:
         rest: (d,) float32, what their type has rounded away so far.
@@ -118,7 +118,7 @@ class Mirrored:
             self._write(index, self._read(index))
 
     def add(self, *moves: Move, own: Move = NO_MOVE, times: float = 0.0) -> None:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         for index, terms in self._terms([(own, times), *((move, 1.0) for move in moves)]).items():
             flat = self._read(index)
             for term in terms:
@@ -128,20 +128,20 @@ class Mirrored:
             self._write(index, flat)
 
     def add_dense(self, values: Vector) -> None:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         self.forget_common()
         for index, part in enumerate(self._uploaded(values)):
             self._write(index, self._read(index).add_(part))
 
     def norms(self, common: Vector) -> tuple[float, float]:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         norm, mirror = torch.linalg.vector_norm, self._mirror_of(common)
         moved = [norm(self._read(index) - theirs) for index, theirs in enumerate(mirror)]
         movement, weights = download([norm(torch.stack(x)) for x in (moved, [*map(norm, mirror)])])
         return float(movement), float(weights)
 
     def sample(self, common: Vector, spans: Sequence[slice], stride: int, offset: int) -> Vector:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         mirror, parts = self._mirror_of(common), []
         for index, inside, at in overlaps(self._starts, spans):
             places = slice(inside.start + (offset - at.start) % stride, inside.stop, stride)
@@ -149,7 +149,7 @@ class Mirrored:
         return np.concatenate(download(parts))
 
     def above(self, common: Vector, spans: Sequence[slice], threshold: float) -> Move:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         mirror, places, moves = self._mirror_of(common), [], []
         for group in _groups(spans):
             parts = overlaps(self._starts, group)
@@ -163,7 +163,7 @@ class Mirrored:
         return Move(np.concatenate(places), np.concatenate(moves))
 
     def sketches(self, common: Vector, probes: Mapping[MatrixPlace, Factor]) -> list[Sketch]:
-        """See `Trained`."""
+        """See `TrainedWeights`."""
         mirror = self._mirror_of(common)
         parts: list[Tensor] = []
         for matrix, right in zip(probes, upload([*probes.values()], self._device), strict=True):

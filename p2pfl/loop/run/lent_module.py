@@ -34,7 +34,7 @@ log = logging.getLogger(__name__)
 
 
 class LentModule:
-    """The `Weights` of such a loop; the arguments are those of `LentWeights`."""
+    """The `LocalWeights` of such a loop; the arguments are those of `LentWeights`."""
 
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
         assert isinstance(learner.weights, ModuleWeights)
@@ -52,12 +52,12 @@ class LentModule:
 
     @property
     def is_direct(self) -> bool:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         return self._mirrored is not None or self._weights.is_flat
 
     @contextmanager
     def lend(self, *, with_statistics: bool) -> Iterator[tuple[TrainedWeights, Vector]]:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         weights = self._weights
         with torch.inference_mode(False), weights.writing():
             if (z := self._trained()) is None:
@@ -95,7 +95,7 @@ class LentModule:
         return not lacking
 
     def read(self) -> Vector:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         z = self._copied.read()
         if self._mirrored is not None:
             self._mirrored.add_rest_to(z)
@@ -103,7 +103,7 @@ class LentModule:
         return z
 
     def load(self, weights: Vector) -> None:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         was_mirrored, self._mirrored = self._mirrored is not None, None  # frees its memory first
         self._offset = None
         self._copied.load(weights)
@@ -112,7 +112,7 @@ class LentModule:
                 self._mirrored = Mirrored(self._weights.parameters(), self._copied.take_rest())
 
     def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         with torch.inference_mode(False), self._weights.writing():
             if isinstance(z := self._trained(), Pieces):
                 self._offset = z.take_movement(common, pending)
@@ -120,7 +120,7 @@ class LentModule:
                 (z or self._copied).set_offset_aside(common, pending, moves)
 
     def add_offset_back(self) -> None:
-        """See `Weights`; the script may have moved or cast its model in the meantime."""
+        """See `LocalWeights`; the script may have moved or cast its model in the meantime."""
         offset, self._offset = self._offset, None
         if self._mirrored is not None and self._placed != placement(self._weights.parameters()):
             offset = np.zeros(self._mirrored.size, np.float32)

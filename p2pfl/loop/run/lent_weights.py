@@ -19,7 +19,7 @@ from p2pfl.loop.background.learner import LoopLearner
 
 
 class LentWeights:
-    """The `Weights` of a loop.
+    """The `LocalWeights` of a loop.
 
     Args:
         common: the model that the program holds, but for its rounding.
@@ -43,20 +43,20 @@ class LentWeights:
 
     @contextmanager
     def lend(self, *, with_statistics: bool) -> Iterator[tuple[Pieces, Vector]]:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         z, trained = self.read(), self._weights.layout.trained_size
         yield Pieces([z[:trained]]), z[trained:]
         self.load(z)
 
     def read(self) -> Vector:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         z = self._weights.read()
         if self._rounded_away is not None:
             z += self._rounded_away
         return z
 
     def load(self, weights: Vector) -> None:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         if self._weights.is_exact:
             self._weights.write(weights)
             self._rounded_away = None
@@ -64,7 +64,7 @@ class LentWeights:
             self._keep_rest(weights, self._weights.load(weights))
 
     def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
-        """See `Weights`; the offset is kept as if it had been rounded away."""
+        """See `LocalWeights`; the offset is kept as if it had been rounded away."""
         z, trained = self.read(), self._weights.layout.trained_size
         target = np.concatenate([common[:trained], z[trained:]])
         Pieces([target]).add(pending)
@@ -72,7 +72,7 @@ class LentWeights:
         self._rounded_away = z
 
     def add_offset_back(self) -> None:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         if self._rounded_away is not None:
             self.load(self.read())
 
@@ -81,7 +81,7 @@ class LentWeights:
         self._rounded_away = rest if not self._weights.is_exact and rest.any() else None
 
     def merge_moments(self) -> None:
-        """See `Weights`."""
+        """See `LocalWeights`."""
         if self._learner.moments is not None:
             self._learner.moments.merge()
 

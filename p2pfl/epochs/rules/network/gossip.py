@@ -8,7 +8,7 @@
 
 A *stream* is one author's numbered updates, and an *origin* names the weights to which updates are
 added. Two nodes have the same history if they have one origin, and have not parted (`parting.py`).
-Nothing is averaged here, unlike in the gossip of whole models (`core/exchange/`).
+Nothing is averaged here, unlike in the gossip of whole models (`gossip/`).
 
 One mechanism serves the start, late members, sleepers, splits, topologies and hosts. Any message
 may be lost, repeated or overtaken. `lag.py` reads from the result who lacks what.

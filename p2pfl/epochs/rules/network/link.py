@@ -176,7 +176,7 @@ class Link:
         confirmed_at: when it last confirmed a further update of this node.
         replied_at: when this node last answered its call.
         reply_trip_s: the least time from such a reply to its next call.
-        is_served: see `Gossip.needs_company`.
+        is_served: see `UpdateSpreader.needs_company`.
     """
 
     since: float
