@@ -151,6 +151,29 @@ def test_both_directions_share_the_line_and_each_byte_counts_once():
     assert seconds > 0.4  # at 2 MB/s, of which the first 128 kB are free
 
 
+@pytest.mark.parametrize(
+    ("loss", "text"),
+    [(5.5, "10.0 s or less"), (5, "10.0 s"), (4.75, "12.5 s"), (3.9, "over 20.0 s")],
+)
+def test_the_time_to_a_loss_lies_between_two_whole_runs(load, loss, text):
+    runs = [{"whole s": 20, "loss": 4}, {"whole s": 10, "loss": 5}]
+    assert load("device").time_to(loss, runs) == text
+
+
+@pytest.mark.extended
+@needs_netns
+def test_a_runner_that_runs_out_of_time_loses_no_other_result(tmp_path):
+    line = "tiny --device cpu --runners powersgd epochs --mbit 1 --steps 100 --limit-s 30 --profile"
+    command = [sys.executable, BENCHMARKS / "device.py", *line.split(), "--logs", tmp_path]
+    assert subprocess.run(command, capture_output=True).returncode == 1
+    late, epochs = map(json.loads, (tmp_path / "results.jsonl").read_text().splitlines())
+    assert late["failure"].startswith("stopped after 30 s")  # its 12 MB need 100 s
+    assert "loss" not in late
+    assert epochs["loss"] < math.log(1024) - 1
+    assert not epochs["failure"]
+    assert "sharing.step" in (tmp_path / "tiny-epochs-1mbit-100-m0.stacks").read_text()
+
+
 @pytest.mark.slow
 def test_the_staleness_benchmark_can_switch_each_condition_off(load, command):
     if not load("_race.course").DEBIAN_DATA.exists():

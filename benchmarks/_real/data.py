@@ -58,14 +58,15 @@ def kept(prepare: Callable[[], Arrays]) -> Callable[[], Arrays]:
     return read
 
 
-def _words(path: Path) -> list[str]:
+def words_of(path: Path) -> list[str]:
+    """Cut a file into words and signs."""
     return re.findall(r"[a-z]+|\d|\n|[^\s_]", path.read_text("latin-1").lower())
 
 
-def _tokens(words: list[str], vocabulary: Iterable[str]) -> NDArray[np.int16]:
+def tokens_of(words: list[str], vocabulary: Iterable[str]) -> NDArray[np.uint16]:
     """Number the words of the vocabulary from 1; any other is 0."""
     numbers = {word: number for number, word in enumerate(vocabulary, 1)}
-    return np.array([numbers.get(word, 0) for word in words], np.int16)
+    return np.array([numbers.get(word, 0) for word in words], np.uint16)
 
 
 @kept
@@ -77,13 +78,14 @@ def _text() -> Arrays:
         for path in sorted(library.rglob("*.py"))
         if not _LEFT_OUT.intersection(path.relative_to(library).parts)
     ]
-    words = [word for path in files[::2] for word in _words(path)]
+    words = [word for path in files[::2] for word in words_of(path)]
     vocabulary = [word for word, _ in Counter(words).most_common(VOCABULARY - 1)]
-    return {"members": _tokens(words, vocabulary), "vocabulary": np.array(vocabulary)}
+    return {"members": tokens_of(words, vocabulary), "vocabulary": np.array(vocabulary)}
 
 
-def _windows(tokens: NDArray[Any]) -> Rows:
-    rows = tokens[: tokens.size - tokens.size % (CONTEXT + 1)].reshape(-1, CONTEXT + 1)
+def windows(tokens: NDArray[Any], context: int = CONTEXT) -> Rows:
+    """Return stretches of so many tokens, and for each token the next one."""
+    rows = tokens[: tokens.size - tokens.size % (context + 1)].reshape(-1, context + 1)
     return rows[:, :-1].astype(np.int64), rows[:, 1:].astype(np.int64)
 
 
@@ -97,14 +99,14 @@ def _in_order(rows: Rows, members: int, test_rows: int) -> Split:
 
 def text(members: int) -> Split:
     """Return windows of tokens with their next ones; each member reads other modules."""
-    return _in_order(_windows(_text()["members"]), members, 300)
+    return _in_order(windows(_text()["members"]), members, 300)
 
 
 def english() -> Rows:
     """Return windows of Debian's fortunes, in the library's vocabulary."""
     files = sorted(path for path in _FORTUNES.iterdir() if not path.suffix)
-    words = [word for path in files for word in _words(path)]
-    return _windows(_tokens(words, _text()["vocabulary"].tolist()))
+    words = [word for path in files for word in words_of(path)]
+    return windows(tokens_of(words, _text()["vocabulary"].tolist()))
 
 
 def choices(members: int) -> Split:

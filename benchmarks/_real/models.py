@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -21,26 +22,35 @@ _WIDTH, _HEAD, _ADAPTER_RANK = 64, 32, 8
 
 
 class _Block(nn.Module):
-    def __init__(self) -> None:
+    def __init__(self, width: int, head: int) -> None:
         super().__init__()
-        self.norm1, self.norm2 = nn.LayerNorm(_WIDTH), nn.LayerNorm(_WIDTH)
-        self.qkv, self.out = nn.Linear(_WIDTH, 3 * _WIDTH), nn.Linear(_WIDTH, _WIDTH)
-        self.up, self.down = nn.Linear(_WIDTH, 4 * _WIDTH), nn.Linear(4 * _WIDTH, _WIDTH)
+        self.head = head
+        self.norm1, self.norm2 = nn.LayerNorm(width), nn.LayerNorm(width)
+        self.qkv, self.out = nn.Linear(width, 3 * width), nn.Linear(width, width)
+        self.up, self.down = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
 
     def forward(self, x: Tensor) -> Tensor:
-        q, k, v = self.qkv(self.norm1(x)).unflatten(-1, (3, -1, _HEAD)).permute(2, 0, 3, 1, 4)
+        q, k, v = self.qkv(self.norm1(x)).unflatten(-1, (3, -1, self.head)).permute(2, 0, 3, 1, 4)
         attended = functional.scaled_dot_product_attention(q, k, v, is_causal=True)
         x = x + self.out(attended.transpose(1, 2).flatten(2))
         return x + self.down(functional.gelu(self.up(self.norm2(x))))
 
 
 class Transformer(nn.Module):
-    """GPT-2's design with two blocks; the embedding is also the output layer."""
+    """GPT-2's design, by default with two blocks; the embedding is also the output layer."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        vocabulary: int = VOCABULARY,
+        context: int = CONTEXT,
+        width: int = _WIDTH,
+        head: int = _HEAD,
+        blocks: int = 2,
+    ) -> None:
         super().__init__()
-        self.tokens, self.places = nn.Embedding(VOCABULARY, _WIDTH), nn.Embedding(CONTEXT, _WIDTH)
-        self.blocks, self.norm = nn.Sequential(_Block(), _Block()), nn.LayerNorm(_WIDTH)
+        self.tokens, self.places = nn.Embedding(vocabulary, width), nn.Embedding(context, width)
+        self.blocks = nn.Sequential(*(_Block(width, head) for _ in range(blocks)))
+        self.norm = nn.LayerNorm(width)
         for weight in self.parameters():
             if weight.ndim > 1:
                 nn.init.normal_(weight, std=0.02)
@@ -92,11 +102,11 @@ class _Residual(nn.Module):
         return (self.second(self.first(x).relu()) + self.skip(x)).relu()
 
 
-def resnet() -> nn.Module:
-    """Return a ResNet-8 with BatchNorm."""
-    stages = _Residual(16, 24), _Residual(24, 48), _Residual(48, 96)
-    head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(96, 10)
-    return nn.Sequential(_convolution(1, 16, 3, 2), nn.ReLU(), *stages, *head)
+def resnet(widths: tuple[int, ...] = (16, 24, 48, 96)) -> nn.Module:
+    """Return a ResNet-8 with BatchNorm, whose stages have so many channels."""
+    stages = [_Residual(inputs, outputs) for inputs, outputs in pairwise(widths)]
+    head = nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(widths[-1], 10)
+    return nn.Sequential(_convolution(1, widths[0], 3, 2), nn.ReLU(), *stages, *head)
 
 
 class _Adapted(nn.Module):
