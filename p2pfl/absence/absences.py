@@ -221,7 +221,8 @@ class Absences:
         name = f"{one.name} ({node[:8]})" if has_namesake else one.name
         whose = f"of {name}" if one.stated else f"that {name} may have"
         # a namesake may be the same device, with a new id and other data
-        fix = f"if it has gone for good, run `p2pfl retire {node[:8]}`; " if has_namesake else ""
+        may_be_gone = has_namesake or node in record.locked_out()
+        fix = f"if it has gone for good, run `p2pfl retire {node[:8]}`; " if may_be_gone else ""
         is_slow = record.is_slow(node) and self._node.speeds.is_still_there(node)
         return {
             "node": node,

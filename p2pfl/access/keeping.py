@@ -106,6 +106,7 @@ class Keys:
         transport.mounts.append(routes.mount)
         transport.handover = self
         node.describe_keys = self._describe
+        node.member_record.locked_out = lambda: self.holder.ring.locked_out
         if not self.refusal:
             transport.on_foreign = self.spreading.on_foreign
 

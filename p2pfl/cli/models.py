@@ -191,7 +191,10 @@ def _trained_by(provenance: Provenance) -> str:
         return _contributors(provenance)
     text = _contributors(provenance) if provenance.contributors else "this node"
     when = "earlier" if provenance.knows_trainers else "perhaps"
-    return one_line(f"{text}; {when} also by {list_text(sorted(denied.values()), 5)} (denied)")
+    # of the other excluded, a model stores only that nobody waited for them
+    denials = {one.node for one in provenance.node_state.denials if not one.is_lifted}
+    how = "denied" if denied.keys() <= denials else "denied or locked out"
+    return one_line(f"{text}; {when} also by {list_text(sorted(denied.values()), 5)} ({how})")
 
 
 def _contributors(provenance: Provenance) -> str:
@@ -293,7 +296,7 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
         notes.append(one_line(f"this result is partial, as {sealed.shortfall}"))
     newest = listing.latest.provenance if listing.latest else None
     if names := list_text(_trained_on_without(found.saved.provenance, newest), 5):
-        why = "since a denied or retired member's classes are not kept"
+        why = "since the others have trained on without them"
         notes.append(one_line(f"it may lack the classes that only {names} had, {why}"))
     if choice is not None or listing.latest is None:
         return notes

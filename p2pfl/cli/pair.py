@@ -63,8 +63,8 @@ def lock_out(members: tuple[str, ...], at: str | None, as_json: bool, quiet: boo
     """Lock a lost device out, by changing the swarm's key while it trains.
 
     MEMBER is its name or id, as `p2pfl status` shows them. All other members get the new key, those
-    that are away when they return. What the device has taught stays in the model. Old key files,
-    invitations and codes admit no new device any more.
+    that are away when they return. What the device has taught stays in the model, and nobody waits
+    for it, so a run with --members ends. Old key files, invitations and codes admit no new device.
 
     On a terminal it first shows who will get the key, and asks. A thief may have added members;
     name those too.
@@ -124,6 +124,8 @@ def _names(rows: Sequence[Mapping[str, str]]) -> str:
 def _plan(plan: Mapping[str, Any]) -> Iterator[str]:
     if plan["locked_out"]:
         yield f"to be locked out: {_names(plan['locked_out'])}"
+    if plan["locked_out"] and plan["run_members"]:
+        yield _end_of_run(plan)
     yield "the new key goes to:" if plan["members"] else "no other member gets the new key"
     for one in plan["members"]:
         yield f"  {one['name']} ({one['node'][:8]}), {one['state']}"
@@ -143,12 +145,11 @@ def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
         "new; `p2pfl invite` prints the current key"
     )
     if answer["locked_out"] and answer["run_members"]:
-        yield f"this run needs {answer['run_members']} sites; `p2pfl retire` ends the wait for one"
-    elif answer["locked_out"]:
-        yield (
-            "as for an absent member, the result may stay the last model that it has trained; "
-            "`p2pfl retire` ends that"
-        )
+        yield _end_of_run(answer)
+
+
+def _end_of_run(answer: Mapping[str, Any]) -> str:
+    return f"this run is for {answer['run_members']} sites, and ends without one that is locked out"
 
 
 def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:

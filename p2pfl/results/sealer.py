@@ -347,16 +347,16 @@ class Sealer:
         if sealing.ledger.own.collection or sealing.ledger.own.estimate:
             self.departure.on_averaging()
         self._follow_run()
-        if self.record.retirements or self.record.denials:
+        if self.record.retirements or self.record.denials or self.record.locked_out():
             self._seal_without_retired()
         self.is_alone_since_start &= len(sealing.roster.sites) <= 1
         if self.hosting is not None:
             self.hosting.tick(self.clock())
 
     def _seal_without_retired(self) -> None:
-        """Ask once for a seal if a signer is retired or denied; a resting swarm would make none."""
+        """Ask once for a seal if a signer may no longer take part; a resting swarm makes none."""
         sealing, result = self.sealing, self.sealing.ledger.result
-        former = self.record.retired().keys() | self.record.denied().keys()
+        former = {*self.record.retired(), *self.record.denied(), *self.record.locked_out()}
         retired = former.intersection(result.candidate.roster if result else ())
         if retired <= self._asked_without or (not sealing.members and sealing.ask_for_seal()):
             self._asked_without = retired

@@ -69,6 +69,7 @@ async def test_the_others_train_on_the_sleeper_returns_and_the_lost_device_does_
     assert devices.ring("laptop").key == devices.ring("thief").key == KEY
     assert anna.status()["keys"]["locked_out"] == {laptop.id: "laptop"}
     assert anna.status()["denied"] == [], "its classes are kept, as an absent member's are"
+    assert devices.nodes["clara"].node.member_record.is_excluded(laptop.id), "nobody waits for it"
 
 
 async def test_an_earlier_key_or_a_code_reaches_no_route_but_its_own(devices):

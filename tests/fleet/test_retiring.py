@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from p2pfl.cli.inspect import format_status
+from p2pfl.cli.models import describe_provenance
 from p2pfl.core.results.node_state import Retirement
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Revocation
@@ -100,8 +101,34 @@ def test_a_sleeper_that_still_takes_the_member_for_alive_does_not_undo_it():
     play(story)
 
 
+def lock_out(lost, *hosts):
+    ids = {*hosts[0].node.member_record.locked_out(), lost}
+    for host in hosts:
+        host.node.member_record.locked_out = lambda: ids
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["retired", "denied"])
+def test_nobody_waits_for_a_locked_out_member_but_its_classes_are_kept():
+    async def story(world, a, b, c, d):
+        await seal(a)
+        lost = c.node.id
+        await world.stop(c)
+        await asyncio.sleep(2)
+        assert describe(b.node)["progress"]["state"] == "waiting"
+        lock_out(lost, a, b)
+        await asyncio.sleep(5)
+        assert describe(b.node)["progress"]["state"] == "training"
+        assert kept(a) == kept(b) == [2]
+        assert lost not in b.node.result().provenance.sealed.seal.candidate.roster
+        assert b.node.result(sealed=False).name == "mean"
+        mean = describe_provenance("mean", b.node.result(sealed=False).provenance)
+        assert "trained by a, b; earlier also by c (denied or locked out)" in mean
+
+    play(story, seal=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["retired", "denied", "locked out"])
 def test_a_node_that_is_left_alone_gives_up_the_seal_of_all(how):
     async def story(world, a, b, c, d):
         await seal(a)
@@ -110,6 +137,8 @@ def test_a_node_that_is_left_alone_gives_up_the_seal_of_all(how):
             await world.stop(host)
             if how == "retired":
                 await retire_at(a, host.name)
+            elif how == "locked out":
+                lock_out(node, a)
             else:
                 a.node.trust.deny(Revocation(node, 0, b""))
         await asyncio.sleep(2)

@@ -6,7 +6,8 @@
                while this node trained for `STALLED_S`; in a shorter break, or while it only lags,
                it is neither training nor away
     given up   it has been away for `GIVEN_UP_S`, or a newcomer has replaced it (`namesakes.py`)
-    excluded   it is denied, revoked or retired (`decisions.py`); like given up meanwhile
+    excluded   it is denied, revoked or retired (`decisions.py`); like given up meanwhile. One that
+               is locked out is excluded too, but also counts as away, so its classes are kept
 
 One that is away stays so until it trains. Silence alone says nothing, in a large swarm or on a
 slow line. In gossip each checkpoint has the record, and peers tell each other who is away.
@@ -109,6 +110,7 @@ class MemberRecord:
         lagging: those whose latest steps are too few to count.
         present, away: the peers that have trained in this run, and are not given up.
         excluded: the members for which `is_excluded` holds.
+        locked_out: returns the ids to which the swarm's key is refused.
         retirements, denials: the latest of each member, by id; see `decision_table.py`.
         changes: the latest joins and departures, oldest first.
         has_grown: a member has just joined.
@@ -126,6 +128,7 @@ class MemberRecord:
         self.present: set[str] = set()
         self.away: set[str] = set()
         self.excluded: tuple[str, ...] = ()
+        self.locked_out: Callable[[], Collection[str]] = tuple
         self.retirements: dict[str, Retirement] = {}
         self.denials: dict[str, Denial] = {}
         self.changes: deque[MemberChange] = deque(maxlen=_CHANGES_KEPT)
@@ -159,7 +162,11 @@ class MemberRecord:
         return node in self._usual_speeds
 
     def is_excluded(self, node: str) -> bool:
-        """Return whether nobody is to wait for a node, since it is denied, revoked or retired."""
+        """Return whether nobody is to wait for a node, since it may no longer take part."""
+        return node in self.locked_out() or self._is_dropped(node)
+
+    def _is_dropped(self, node: str) -> bool:
+        """Return whether nothing of a node is kept, since it is denied, revoked or retired."""
         retirement = self.retirements.get(node)
         if retirement is not None and not retirement.has_returned and node not in self.here:
             return True
@@ -243,7 +250,7 @@ class MemberRecord:
     def _worth_remembering(self, node: str) -> tuple[bool, float, str]:
         """Order the members so that a full record keeps those that it waits for."""
         one = self.known[node]
-        is_awaited = one.joined_at is not None and not (one.is_given_up or self.is_excluded(node))
+        is_awaited = one.joined_at is not None and not (one.is_given_up or self._is_dropped(node))
         return is_awaited, one.trained_at, node
 
     def _is_kept(self, node: str) -> bool:
@@ -267,7 +274,7 @@ class MemberRecord:
                 self.present.add(node)
             elif now - one.trained_at > GIVEN_UP_S:
                 one.is_given_up = True
-            elif not self.is_excluded(node):
+            elif not self._is_dropped(node):
                 self.away.add(node)
         if self.away:
             self._give_up_replaced()
