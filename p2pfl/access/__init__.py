@@ -12,6 +12,7 @@ pairing.py     a new device redeems its code
 redeemed.py    keeps what a code has brought
 key_file.py    follows a key file that is overwritten
 strangers.py   warns of a second swarm with the same name
+following.py   gives an open `watch` or page the latest key
 commands.py    answers `p2pfl pair` and `p2pfl lock-out`
 keeping.py     connects these to a node's transport, mDNS and files
 """

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import json
 import time
 from collections.abc import Sequence
@@ -13,12 +14,13 @@ from threading import Thread
 import aiohttp
 import click
 
+from p2pfl.access.following import KeyFollower
 from p2pfl.cli.access import KEY_FIX, observer_options
 from p2pfl.cli.options import UserPath, interruptible, json_list_option, running_node_argument
 from p2pfl.cli.output import echo, open_in_browser
-from p2pfl.cli.resolve import Reached, credentials_for, find_running
+from p2pfl.cli.resolve import Reached, credentials_for, find_running, state_dir_of_key
 from p2pfl.cli.trust import write_secret
-from p2pfl.dashboard.proxy import Proxy
+from p2pfl.dashboard.proxy import CurrentKey, Proxy
 from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.credentials.certificates import SERVER_NAME, Credentials, format_utc
 from p2pfl.lan.credentials.keys import NODE_KEY
@@ -90,9 +92,12 @@ def page(
         echo(_scrape_configs(nodes, tls))
         return
     proxies = [Proxy(credentials, port or 0) if credentials else None for credentials, _ in swarms]
+    state_dir = state_dir_of_key(which, keys["state_dir"])
     pages = [
-        proxy.page(answer.address) if proxy else f"http://{answer.address}/"
-        for proxy, (_, nodes) in zip(proxies, swarms, strict=True)
+        proxy.page(answer.address, _current_key(credentials, answer, state_dir))
+        if proxy and credentials
+        else f"http://{answer.address}/"
+        for proxy, (credentials, nodes) in zip(proxies, swarms, strict=True)
         for answer in nodes
     ]
     answers = [answer for _, nodes in swarms for answer in nodes]
@@ -127,6 +132,19 @@ def _check_options(
         raise ConfigError(_OUT_MISSING if is_out_needed else _OUT_USELESS)
     if port is not None and (not keyed or prometheus):
         raise ConfigError("--port applies only to the proxy for a swarm with a key; leave it out")
+
+
+def _current_key(
+    first: Credentials, node: StatusReply, state_dir: Path | None
+) -> CurrentKey | None:
+    """Each node gets a copy of the credentials, since one key may serve several swarms."""
+    follower, swarm = KeyFollower(copy.copy(first), state_dir), printable(node.text("swarm") or "")
+
+    async def current_key() -> Credentials:
+        await follower.renew(swarm)
+        return follower.credentials
+
+    return current_key if first.swarm_key else None
 
 
 async def _serve(proxies: Sequence[Proxy]) -> None:

@@ -229,6 +229,15 @@ def credentials_for(
     return None if state_dir is None else saved_credentials(state_dir)
 
 
+def state_dir_of_key(which: str | None, state_dir: str | None) -> Path | None:
+    """The state directory that has a command's key: that of the option, or of the named node."""
+    if state_dir is not None:
+        return Path(state_dir)
+    with suppress(ConfigError):
+        return state_dir_of(which, must_run=True, quiet=True) if which else None
+    return None
+
+
 def own_keys(swarm: str | None = None) -> OwnKeys:
     """The keys of this user, for one name of a swarm or for all."""
     from p2pfl.cli.own_keys import OwnKeys

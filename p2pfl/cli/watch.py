@@ -1,7 +1,8 @@
 """`p2pfl watch`: a live terminal view of the swarm, streamed from one of its nodes.
 
 Watching is read-only. If the followed node dies, it fails over to the next member that replies and
-reports the change.
+reports the change. After a lock-out it goes on under the new key, and never under the old one,
+which the lost device still answers.
 """
 
 from __future__ import annotations
@@ -14,20 +15,22 @@ import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import aiohttp
 import click
 
+from p2pfl.access.following import OTHER_KEY, KeyFollower
 from p2pfl.cli.access import KEY_FIX, observer_options
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import FloatRange, require_packages
 from p2pfl.cli.output import echo
-from p2pfl.cli.resolve import credentials_for, discover, find_running, only_swarm
+from p2pfl.cli.resolve import credentials_for, discover, find_running, only_swarm, state_dir_of_key
 from p2pfl.cli.watch_view import Snapshot, View, clock
 from p2pfl.errors import NetworkError
 from p2pfl.lan.transport.outgoing import connection_error
-from p2pfl.lan.transport.status_request import session
+from p2pfl.lan.transport.status_request import request_statuses, session
 from p2pfl.support import system
 from p2pfl.support.text import json_text, nfc, printable
 
@@ -43,6 +46,7 @@ VIEW_BYTES = 16 << 20
 
 _MAX_ERROR_BYTES = 300
 _LOOKING = "looking for nodes on this network"
+_NEW_KEY_FIX = "pair this device again, or start `p2pfl watch` with the new --key-file"
 
 
 type Search = Callable[[], Awaitable[list[str]]]
@@ -94,10 +98,11 @@ def watch(
         require_packages("the screen (--once prints a table instead)", "textual", "plotext")
     if not candidates and (once or as_json):
         credentials, candidates = system.run(_discover_swarm(swarm, interfaces, credentials))
+    state_dir = state_dir_of_key(next(iter(nodes), None), keys["state_dir"])
     if candidates:
-        snapshots = follow(candidates, swarm=swarm, credentials=credentials)
+        snapshots = follow(candidates, swarm=swarm, credentials=credentials, state_dir=state_dir)
     else:
-        snapshots = _follow_discovered(swarm, interfaces, credentials)
+        snapshots = _follow_discovered(swarm, interfaces, credentials, state_dir)
     try:
         if once or as_json:
             view, source = system.run(_first_view(snapshots, len(set(candidates))))
@@ -132,7 +137,10 @@ async def _discover_swarm(
 
 
 async def _follow_discovered(
-    swarm: str | None, interfaces: Sequence[str], credentials: Credentials | None
+    swarm: str | None,
+    interfaces: Sequence[str],
+    credentials: Credentials | None,
+    state_dir: Path | None,
 ) -> AsyncGenerator[Snapshot]:
     """Wait until mDNS sees a swarm, which decides on the key, and `follow` it."""
     addresses: list[str] = []
@@ -147,7 +155,9 @@ async def _follow_discovered(
     async def search() -> list[str]:
         return (await _discover_swarm(swarm, interfaces, credentials))[1]
 
-    snapshots = follow(addresses, swarm=swarm, credentials=credentials, search=search)
+    snapshots = follow(
+        addresses, swarm=swarm, credentials=credentials, state_dir=state_dir, search=search
+    )
     async with aclosing(snapshots):
         async for snapshot in snapshots:
             yield snapshot
@@ -158,6 +168,7 @@ async def follow(
     *,
     swarm: str | None = None,
     credentials: Credentials | None = None,
+    state_dir: Path | None = None,
     search: Search | None = None,
     silent_s: float = SILENT_S,
 ) -> AsyncGenerator[Snapshot]:
@@ -166,34 +177,43 @@ async def follow(
     Args:
         addresses: `host:port` of nodes to begin with, asked in this order.
         swarm: name of the swarm; None: that of the first node that answers.
-        credentials: of a swarm with a key.
+        credentials: of a swarm with a key; they follow its changes.
+        state_dir: see `KeyFollower`.
         search: finds more addresses when nobody answers.
         silent_s: read timeout, after which a node counts as gone.
     """
     view: View | None = None
-    lost = ""
+    lost, lost_node = "", ""
+    keys = KeyFollower(credentials, state_dir) if credentials else None
     async with session(credentials, CONNECT_S) as client:
         while True:
             candidates = dict.fromkeys([*(view.addresses if view else ()), *addresses])
             if not candidates:
                 yield Snapshot(None, _LOOKING, is_live=False)
             for address in candidates:
-                before = view
+                before, tag = view, credentials.tag if credentials else ""
                 try:
-                    async with aclosing(
-                        _views(client, address, swarm, credentials, silent_s)
-                    ) as views:
+                    async with aclosing(_views(client, address, swarm, keys, silent_s)) as views:
                         async for view in views:
-                            source = f"following {view.label()} ({address}){lost}"
+                            since = "" if view.node == lost_node else lost
+                            source = f"following {view.label()} ({address}){since}"
                             yield Snapshot(view, source, is_live=True)
                 except NetworkError as error:
                     why = str(error)
                 if view is None or view is before:
                     yield Snapshot(view, f"cannot follow {address}: {why}", is_live=False)
                     continue
-                swarm, gone = view.swarm, f"{view.label()} ({address}) is gone: {why}"
-                lost = f", since {gone}"
-                yield Snapshot(view, gone, is_live=False)
+                swarm, node = view.swarm, f"{view.label()} ({address})"
+                if keys and await _has_key_changed(keys, tag, swarm, address):
+                    while keys.credentials.tag == tag:
+                        yield Snapshot(view, f"{node} {OTHER_KEY}; {_NEW_KEY_FIX}", is_live=False)
+                        await asyncio.sleep(RETRY_S)
+                        await keys.renew(swarm)
+                    lost, lost_node = f", under the new key {keys.credentials.tag}", ""
+                    yield Snapshot(view, "the swarm has a new key", is_live=False)
+                else:
+                    lost, lost_node = f", since {node} is gone: {why}", view.node
+                    yield Snapshot(view, f"{node} is gone: {why}", is_live=False)
                 break
             else:
                 try:
@@ -203,11 +223,24 @@ async def follow(
             await asyncio.sleep(RETRY_S)
 
 
+async def _has_key_changed(keys: KeyFollower, tag: str, swarm: str, address: str) -> bool:
+    """Whether the key with this tag was replaced, on this device or at the node of an address."""
+    await keys.renew(swarm)
+    if keys.credentials.tag != tag:
+        return True
+    (reply,) = await request_statuses([address], keys.credentials)
+    if reply.outcome != "foreign" or keys.credentials.is_strict:
+        return False
+    await asyncio.sleep(RETRY_S)  # a node of this device is about to store the key
+    await keys.renew(swarm)
+    return True
+
+
 async def _views(
     client: aiohttp.ClientSession,
     address: str,
     swarm: str | None,
-    credentials: Credentials | None,
+    keys: KeyFollower | None,
     silent_s: float,
 ) -> AsyncGenerator[View]:
     """Yield the views that one node streams, with their curves accumulated.
@@ -215,12 +248,16 @@ async def _views(
     Raises:
         NetworkError: the stream cannot be opened or has ended; the text says why.
     """
-    url = f"{'http' if credentials is None else 'https'}://{address}/v1/live"
+    url = f"{'http' if keys is None else 'https'}://{address}/v1/live"
+    if keys and swarm:
+        await keys.renew(swarm)
+    tag = keys.credentials.tag if keys else ""
     timeout = aiohttp.ClientTimeout(sock_connect=CONNECT_S, sock_read=silent_s)
     view: View | None = None
     try:
         async with client.get(
             url,
+            ssl=keys.credentials.client_context() if keys else True,
             headers={"Accept": "text/event-stream"},
             allow_redirects=False,
             timeout=timeout,
@@ -243,6 +280,10 @@ async def _views(
                         latest = View(json.loads(value), view)
                         if swarm is not None and latest.swarm != swarm:
                             raise NetworkError(f"it is in swarm '{latest.swarm}'")
+                        if keys:
+                            await keys.renew(latest.swarm)
+                            if keys.credentials.tag != tag:
+                                raise NetworkError("the swarm has a new key")
                         view = latest
                         yield view
             finally:

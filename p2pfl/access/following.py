@@ -1,0 +1,62 @@
+"""Keeps a command that stays open, such as `p2pfl watch`, under its swarm's latest key.
+
+It asks no other device, and takes the key from the rings that this user's nodes have stored here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from pathlib import Path
+
+from p2pfl.access.files import users_rings
+from p2pfl.access.nearby import kept_rings
+from p2pfl.access.ring import Ring
+from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.storage.identity import file_name
+
+_READ_EVERY_S = 0.5
+OTHER_KEY = "has another key than this device, as after a lock-out"
+"""Follows the address of a node that has answered before."""
+
+
+class KeyFollower:
+    """Gives credentials the key that has replaced theirs; those of a strict swarm stay as they are.
+
+    Args:
+        credentials: are changed in place.
+        state_dir: one of this device, beside which rings are looked for too; None: the current
+            folder has the state directories.
+    """
+
+    def __init__(self, credentials: Credentials, state_dir: Path | None = None) -> None:
+        self.credentials = credentials
+        self._state_dir = state_dir or Path("any")
+        self._ring = credentials.swarm_key and Ring.of(credentials.swarm_key)
+        self._read_at = -math.inf
+
+    async def renew(self, swarm: str) -> None:
+        """Take the latest key of the swarm with this name; one key may serve several swarms.
+
+        Raises:
+            ConfigError: the new key cannot be used, as on a full disk.
+        """
+        if self._ring is None or time.monotonic() - self._read_at < _READ_EVERY_S:
+            return
+        self._read_at = time.monotonic()
+        for ring in await asyncio.to_thread(self._stored, swarm):
+            if _is_as_late(ring, self._ring):
+                self._ring = ring
+        if self._ring.key != self.credentials.swarm_key:
+            self.credentials.rekey(self._ring.key)
+
+    def _stored(self, swarm: str) -> list[Ring]:
+        folder = file_name(swarm)
+        users = [ring for file, ring in users_rings().items() if file.parent.name == folder]
+        return users + [one.ring for one in kept_rings(self._state_dir) if one.is_of(swarm)]
+
+
+def _is_as_late(ring: Ring, other: Ring) -> bool:
+    """Of two merges of the same keys, the one with the lower tag wins, as in `Ring.merged`."""
+    return ring.covers(other) and (not other.covers(ring) or ring.key.tag <= other.key.tag)
