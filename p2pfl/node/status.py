@@ -79,6 +79,16 @@ def format_metrics(found: Evaluated | Evaluation | None) -> str:
     return one_line(f"{text}  and {more:,} more" if more else text)
 
 
+def _test_loss(node: Components) -> float | None:
+    measured = node.progress.evaluation
+    return measured.loss if measured and math.isfinite(measured.loss) else None
+
+
+def _serves(node: Components) -> str | None:
+    """Name the served model, unless private test data have a say in that."""
+    return None if node.config.hides_test_results else node.result(sealed=False).name
+
+
 def _alarm(node: Components) -> str | None:
     """Name the kinds of the warnings about the score; None while the node publishes no score.
 
@@ -127,6 +137,8 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "learning_rate": lambda node: node.progress.learning_rate,
     "update_norm": lambda node: node.progress.update_norm,
     "accuracy": lambda node: node.progress.accuracy,
+    "test_loss": _test_loss,
+    "serves": _serves,
     "scored_model": lambda node: node.progress.scored_model if node.progress.evaluation else "",
     "own_accuracy": lambda node: node.progress.own_accuracy,
     "test": lambda node: format_metrics(node.progress.evaluation),
@@ -209,7 +221,6 @@ def describe(node: Components) -> dict[str, Any]:
         "since_cycle_s": round(now - node.progress.last_cycle_at, 3),
         "metrics": metrics,
         "metrics_left_out": left_out,
-        "test_loss": measured.loss if measured and math.isfinite(measured.loss) else None,
         "own_metrics": first_figures(own.metrics, _METRICS_BYTES) if own else {},
         "own_test_loss": own.loss if own and math.isfinite(own.loss) else None,
         "measured_ago_s": round(now - measured.at, 3) if measured else None,

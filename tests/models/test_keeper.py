@@ -16,7 +16,7 @@ from p2pfl.dashboard.metrics import Metrics
 from p2pfl.dashboard.state import DashboardState
 from p2pfl.errors import ConfigError
 from p2pfl.learning.task import find_task, prepare
-from p2pfl.node.status import describe
+from p2pfl.node.status import describe, gossiped_fields
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.storage.checkpoint_file import Checkpoints
 from p2pfl.storage.export import export
@@ -338,6 +338,8 @@ async def test_a_node_that_is_left_alone_shows_the_accuracy_of_what_it_exports(s
     await swarm.stop("a1")
     assert describe(node)["accuracy"] == accuracy(tmp_path / "a1") == node.result().score.accuracy
     assert describe(node)["scored_model"] == describe(node)["result"]["model"] == "shared"
+    told = gossiped_fields(node)
+    assert (told["serves"], told["test_loss"]) == ("shared", node.result().score.loss)
     assert node.progress.evaluation.age == node.result().age < node.state.age
     assert describe(node)["own_accuracy"] < describe(node)["accuracy"] - 0.05
 

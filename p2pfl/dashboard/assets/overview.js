@@ -9,7 +9,7 @@ import { hasAlarm, isMet, stateOf } from "./swarm.js";
 const REPORT_EVERY_S = 5;
 const REPORT_TIMEOUT_MS = 20_000;
 const MEMBERS = 12;
-const FLEET = ["own_accuracy", "alarm", "heard_ago_s", "version"]; // fields of the view
+const FLEET = ["test_loss", "own_accuracy", "alarm", "heard_ago_s", "version"]; // fields of the view
 const MAIN_SCORE = { classification: ["AUC", "auc"], regression: ["R²", "r2"] };
 
 // For a node that does not say how its run stands, by its own state.
