@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from p2pfl.errors import P2pflError
     from p2pfl.loop import Swarm, join
     from p2pfl.node import Node
-    from p2pfl.products.tables.model.predictor import load
+    from p2pfl.products.loading import load
     from p2pfl.scenario.spec import Scenario
 
 __version__ = "0.18.0"
@@ -48,7 +48,7 @@ _HOMES = {
     "Scenario": "p2pfl.scenario.spec",
     "Swarm": "p2pfl.loop",
     "join": "p2pfl.loop",
-    "load": "p2pfl.products.tables.model.predictor",
+    "load": "p2pfl.products.loading",
     "start_node": "p2pfl.build",
 }
 

@@ -188,11 +188,11 @@ class Predictor:
 
     Attributes:
         module: the torch module or scikit-learn estimator; None for a numpy model.
-        predict: gives the outputs for a batch of inputs.
+        predict: gives the outputs for a batch of inputs, in any form that training takes.
     """
 
     module: Any
-    predict: Callable[[Any], Any]
+    predict: Callable[..., Any]
 
 
 class Examiner(Protocol):

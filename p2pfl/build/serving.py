@@ -48,9 +48,12 @@ class Model:
         """The torch module, in eval mode on the CPU, or the estimator; do not write into it."""
         return self._predictor.module
 
-    def predict(self, x: Any) -> Any:
-        """Return the outputs for a batch as numpy arrays; an estimator gives its `predict(x)`."""
-        return self._predictor.predict(x)
+    def predict(self, x: Any = None, *more: Any, **named: Any) -> Any:
+        """Return the outputs for a batch as numpy arrays; an estimator gives its `predict(x)`.
+
+        A torch model takes several inputs as arguments, as keywords, or as one tuple or dict.
+        """
+        return self._predictor.predict(*(more if x is None else (x, *more)), **named)
 
 
 class _Copy(NamedTuple):

@@ -1,4 +1,4 @@
-"""`p2pfl serve MODEL`: the predictions of a table's model over HTTP, until stopped."""
+"""`p2pfl serve MODEL`: the predictions of a model over HTTP, until stopped."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ from p2pfl.cli.models import (
     model_option,
     saved_node_argument,
 )
-from p2pfl.cli.options import FloatRange, quiet_option
+from p2pfl.cli.options import FloatRange, UserPath, allow_code, quiet_option
 from p2pfl.cli.output import echo
 from p2pfl.cli.unattended import run_unattended
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
+from p2pfl.errors import ConfigError
+from p2pfl.product_loader import SPEC_FACT
 from p2pfl.support import system
 from p2pfl.support.units import count_text, size_text
 
 if TYPE_CHECKING:
-    from p2pfl.products.tables.serving.served_model import ModelSource, ServedModel
-    from p2pfl.products.tables.serving.server import PredictionServer
+    from p2pfl.prediction.following import Following, Served
+    from p2pfl.prediction.server import Server
 
 _TEXT_OPTIONS = [option for option in FORMAT_OPTIONS if option[0] != "--sheet"]
 
@@ -41,10 +43,19 @@ Examples:
   curl localhost:8000/v1/predict -d '{"age": 63, "sex": "male"}'
   curl localhost:8000/v1/predict --data-binary @scan.png
   p2pfl serve heart.safetensors --port 9000
+  p2pfl serve anna --task my_task.py
+  curl localhost:8000/v1/predict -d '[[4, 17, 9]]'
 """
 )
 @saved_node_argument("source", "MODEL")
 @model_option
+@click.option(
+    "--task",
+    type=UserPath(),
+    metavar="FILE",
+    help="The task file that builds the model, unless that is a table's.",
+)
+@allow_code
 @click.option(
     "--bind",
     metavar="ADDRESS",
@@ -80,6 +91,8 @@ Examples:
 def serve(
     source: Path,
     model: str | None,
+    task: str | None,
+    allow_code: bool,
     bind: str,
     port: int,
     hosts: tuple[str, ...],
@@ -89,32 +102,56 @@ def serve(
 ) -> None:
     """Answer requests for predictions over HTTP: POST rows as JSON or CSV to /v1/predict.
 
-    MODEL is the name or state directory of a node on a table, or a file from `p2pfl export`. When
-    the node has a new result, or the file is replaced, that is served within seconds. Each answer
-    has the id of its model.
+    MODEL is a node's name or state directory, or a file from `p2pfl export`. When the node saves
+    a new model, or the file is replaced, that is served within seconds. Each answer has the id of
+    its model. A task's model takes its inputs as JSON.
     """
-    from p2pfl.products.tables.model.predictor import embedders_for
-    from p2pfl.products.tables.model.site import read_options
-    from p2pfl.products.tables.serving.served_model import ModelSource
-    from p2pfl.products.tables.serving.server import PredictionServer
+    from p2pfl.saved_models import read_model
 
     given = {name: value for name, value in options.items() if value not in (None, ())}
     config = from_mapping(given, TableConfig, where="options")
-    reading = read_options(config)
-    models = ModelSource(source, model, embedders_for(source, config, quiet=True))
-    chosen = models.model.saved.chosen
+    saved, bytes_max, hosts = read_model(source, model), round(max_mb * 1e6), (bind, *hosts)
+    models: Following[Any]
+    server: Server[Any]
+    if SPEC_FACT in saved.about and task is None:
+        from p2pfl.products.tables.model.predictor import embedders_for
+        from p2pfl.products.tables.model.site import read_options
+        from p2pfl.products.tables.serving.served_model import ModelSource
+        from p2pfl.products.tables.serving.server import PredictionServer
+
+        models = ModelSource(source, model, embedders_for(source, config, quiet=True), saved)
+        server = PredictionServer(models, bytes_max, read_options(config), hosts)
+        table = models.model.predictor
+        what = f"predicts {table.label} from {count_text(len(table.columns), 'column')}, listed"
+        forms = "JSON or CSV"
+    else:
+        from p2pfl.prediction.task_model import follow_task
+        from p2pfl.prediction.task_server import TaskServer
+
+        if given:
+            raise ConfigError(f"--{min(given).replace('_', '-')} is for a table; leave it out")
+        models = follow_task(source, model, task, saved, allow_code=allow_code or task is not None)
+        server = TaskServer(models, bytes_max, hosts)
+        what, forms = "takes a list of samples, or such lists by name; it is described", "JSON"
+    chosen = saved.chosen
     if chosen is not None:
         check_trained(source, chosen, model)
     for note in choice_notes(source, chosen, model) if chosen and not quiet else ():
         echo(f"note: {note}", err=True)
-    bytes_max = round(max_mb * 1e6)
-    server = PredictionServer(models, bytes_max, reading, (bind, *hosts))
     run_unattended("server")
-    system.run(_run(server, models, bind, port, size_text(bytes_max), quiet=quiet))
+    limit = f"{size_text(bytes_max)} of {forms}"
+    system.run(_run(server, models, bind, port, what, limit, quiet=quiet))
 
 
 async def _run(
-    server: PredictionServer, models: ModelSource, bind: str, port: int, limit: str, *, quiet: bool
+    server: Server[Any],
+    models: Following[Any],
+    bind: str,
+    port: int,
+    what: str,
+    limit: str,
+    *,
+    quiet: bool,
 ) -> None:
     """Serve until a stop signal arrives."""
     from p2pfl.lan.addresses import numeric_host, parse
@@ -136,15 +173,13 @@ async def _run(
                     "unencrypted; put a proxy with TLS and a password in front",
                     err=True,
                 )
-            predictor = models.model.predictor
-            columns = count_text(len(predictor.columns), "column")
             tell(f"serving {_named(models.model)}")
-            tell(f"predicts {predictor.label} from {columns}, listed at http://{address}/v1/model")
-            tell(f"POST up to {limit} of JSON or CSV to http://{address}/v1/predict (Ctrl-C stops)")
+            tell(f"{what} at http://{address}/v1/model")
+            tell(f"POST up to {limit} to http://{address}/v1/predict (Ctrl-C stops)")
             await models.follow(lambda new: tell(f"{time.strftime('%X')}  serving {_named(new)}"))
 
 
-def _named(model: ServedModel) -> str:
+def _named(model: Served[Any]) -> str:
     chosen = model.saved.chosen
     if chosen is None:
         return model.id

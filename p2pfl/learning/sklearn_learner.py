@@ -249,6 +249,17 @@ class SklearnLearner(Learner):
         return x.astype(next(iter(self._arrays().values())).dtype), y
 
 
+def blank_sample(model: Any, arrays: State) -> Arrays:
+    """Return one sample from which an estimator takes the size that these saved weights have."""
+    layers = sum(name.startswith("coefs_.") for name in arrays)
+    features = len(arrays["coefs_.0"]) if layers else arrays["coef_"].shape[-1]
+    outputs = arrays[f"intercepts_.{layers - 1}" if layers else "intercept_"].size
+    x = np.zeros((1, features), np.float32)
+    if is_classifier(model):
+        return x, np.array([max(outputs - 1, 1)])
+    return x, np.zeros((1, outputs) if outputs > 1 else 1, np.float32)
+
+
 def _headroom_of(model: Any) -> float:
     """Return the `Learner.headroom` of a perceptron's solver; linear models take plain steps."""
     solver = getattr(model, "solver", "")

@@ -7,7 +7,7 @@ one scaling (`products/tables/task/scaled_task.py`); a simulation takes that of 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.data import Data, as_arrays
 from p2pfl.learning.validation import Arrays
-from p2pfl.ports import Predictor, State
 
 SCALING = "scaling"
 """The name of a `Scaling` among the facts of a layout, and in an export's metadata."""
@@ -60,11 +59,6 @@ class Scaling:
             raise TaskError(f"{where}: x has {x.shape[1]} columns, expected {len(self.mean)}")
         scaled = (x - np.array(self.mean)) / np.array(self.deviation)
         return scaled.astype(np.float32), as_arrays(data, "swarm_scaling")[1]
-
-    def before(self, make: Callable[[State], Predictor], arrays: State) -> Predictor:
-        """Return a predictor that standardises its inputs, as the training data were."""
-        inner, mean, deviation = make(arrays), np.array(self.mean), np.array(self.deviation)
-        return Predictor(inner.module, lambda x: inner.predict((np.asarray(x) - mean) / deviation))
 
 
 def columns_of(data: Data, where: str) -> NDArray[Any]:

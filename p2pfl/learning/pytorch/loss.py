@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
@@ -48,7 +49,7 @@ class Forward:
 
     def __init__(self, task: Task, module: nn.Module) -> None:
         self._task, self._module = task, module
-        self._arguments = _arguments(module)
+        self._arguments = arguments_of(module)
         self._source = "step()" if task.step else "loss()"
         ignored = getattr(task.loss, "ignore_index", None)
         self.ignored: int = IGNORED if ignored is None else ignored
@@ -126,13 +127,7 @@ class Forward:
             named = dict(batch[0])
         else:
             return None, self._module(*batch[:-1])
-        if self._arguments.isdisjoint(named):
-            if len(named) == 1:
-                return None, self._module(*named.values())
-            keys = ", ".join(map(str, named))
-            with user_errors(f"{where}: the model on a dict with {keys}", self._task.path):
-                return None, self._module(named)
-        return None, self._module(**named)
+        return None, call_by_names(self._module, self._arguments, named, where, self._task.path)
 
     def _custom_step(self, batch: Any) -> tuple[Any, Any]:
         """Return the loss of `step()`; in evaluation also the outputs, if it ran the model once."""
@@ -147,7 +142,19 @@ class Forward:
         return loss, seen[0] if len(seen) == 1 else None
 
 
-def _arguments(module: Any) -> set[str]:
+def call_by_names(
+    module: nn.Module, arguments: set[str], named: dict[str, Any], where: str, path: Path | None
+) -> Any:
+    """Run a model on a dict of inputs: as keywords if its `arguments` have such names."""
+    if not arguments.isdisjoint(named):
+        return module(**named)
+    if len(named) == 1:
+        return module(*named.values())
+    with user_errors(f"{where}: the model on a dict with {', '.join(map(str, named))}", path):
+        return module(named)
+
+
+def arguments_of(module: Any) -> set[str]:
     """The argument names of a model's `forward`, behind the wrappers of torch and peft."""
     module = getattr(module, "_orig_mod", module)
     if hasattr(module, "get_base_model"):

@@ -11,7 +11,6 @@ from copy import deepcopy
 from functools import cached_property, partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -19,6 +18,7 @@ from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor, map_tensors
 from p2pfl.learning.pytorch.arrays import as_array, converted, is_dense
 from p2pfl.learning.pytorch.device import Device
+from p2pfl.learning.pytorch.inputs import call_on
 from p2pfl.learning.pytorch.tensors import NamedTensors
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import Predictor, State
@@ -84,8 +84,7 @@ def _check_independent(module: nn.Module, copy: nn.Module) -> None:
             raise TaskError(f"{type(layer).__name__} has a patched forward, which cannot be copied")
 
 
-def _predict(module: nn.Module, half: torch.dtype | None, x: Any) -> Any:
-    inputs = x if isinstance(x, Tensor) else as_tensor(np.asarray(x))
+def _predict(module: nn.Module, half: torch.dtype | None, /, *inputs: Any, **named: Any) -> Any:
     with torch.no_grad(), torch.autocast("cpu", half, enabled=half is not None):
-        outputs = module(inputs.float() if inputs.is_floating_point() else inputs)
+        outputs = call_on(module, inputs, named)
     return map_tensors(as_array, getattr(outputs, "logits", outputs))

@@ -19,6 +19,7 @@ from p2pfl.core.parameters import Layout
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.batches import swarm_seed
 from p2pfl.learning.data.data import (
+    NO_SAMPLES,
     Data,
     Schema,
     as_arrays,
@@ -39,6 +40,7 @@ from p2pfl.learning.task.loading import (
     read_data,
     setting_value,
 )
+from p2pfl.learning.task.predicting import with_preparation
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
@@ -98,8 +100,8 @@ def build_learner(
         from p2pfl.learning.task.held_out import DrawnData
 
         learner = cast(Learner, DrawnData(learner, task))
-    if learner.predictor is not None and (scaling := parts.task.scaling_in_use) is not None:
-        learner.predictor = partial(scaling.before, learner.predictor)
+    if learner.predictor is not None:
+        learner.predictor = partial(with_preparation, parts.task, parts.schema, learner.predictor)
     if not (reloads and hasattr(learner, "use")):
         return learner
     from p2pfl.learning.task.reloading import PrivateReloading, Reloading
@@ -140,7 +142,7 @@ class Prepared(LoadedTask):
 
                 anew = partial(_model, task, self.swarm_seed)
                 learner = torch_learner(self, train, seed, model, mechanism, anew)
-            elif _is_estimator(model):
+            elif is_estimator(model):
                 from p2pfl.learning.sklearn_learner import SklearnLearner
 
                 learner = SklearnLearner(self, train, seed, model)
@@ -151,6 +153,11 @@ class Prepared(LoadedTask):
         if task.path is None:
             return learner
         return cast(Learner, UserLearner(learner, task.path, self.swarm_seed, seed))
+
+    def new_model(self) -> Any:
+        """Call `model()` again, with the same random numbers."""
+        with copy(self.generators).in_use(), calling(self.task, "model()"):
+            return _model(self.task, self.swarm_seed)
 
     def _plan(self, train: Data, mechanism: Mechanism | None = None) -> Plan | None:
         if not self.task.epochs:
@@ -164,7 +171,7 @@ class Prepared(LoadedTask):
 
     def _check_private(self, model: Any) -> None:
         task = self.task
-        if task.learner is not None or _is_estimator(model):
+        if task.learner is not None or is_estimator(model):
             why = f"{describe(model)} gives no gradients of single records; use torch or numpy"
         elif task.buffers == "average":
             why = 'buffers = "average" would send values without noise'
@@ -262,6 +269,20 @@ def prepare(
     )
 
 
+def prepare_without_data(task: Task, swarm: str, schema: Schema) -> Prepared:
+    """Build only the model of a task, for a process that predicts; raises as `prepare`."""
+    with user_errors("classes() or preprocessing()", task.path):
+        schema = replace(
+            schema, classes=Schema.of(None, setting_value(task.classes)).classes or schema.classes
+        )
+        facts = schema.facts(setting_value(task.preprocessing))
+    if task.scaling_in_use is not None:
+        facts |= task.scaling_in_use.facts()
+    parts = Prepared(task, swarm_seed(swarm), None, NO_SAMPLES, NO_SAMPLES, schema, facts)
+    parts = replace(parts, generators=task.generators)
+    return replace(parts, model=parts.new_model())
+
+
 def _revealing_names(task: Task, schema: Schema, preprocessing: Any) -> str:
     from p2pfl.learning.private import private_data
 
@@ -269,7 +290,7 @@ def _revealing_names(task: Task, schema: Schema, preprocessing: Any) -> str:
 
 
 def _check_without_torch(task: Task, model: Any) -> None:
-    if isinstance(model, type) or not (isinstance(model, NumpyModel) or _is_estimator(model)):
+    if isinstance(model, type) or not (isinstance(model, NumpyModel) or is_estimator(model)):
         raise TaskError(
             f"{task.name}: model() gives {describe(model)}, expected a torch.nn.Module, a "
             "scikit-learn estimator or a numpy model such as p2pfl.learning.numpy_learner.MLP"
@@ -281,7 +302,7 @@ def _check_without_torch(task: Task, model: Any) -> None:
         unused.append(f"--precision {task.precision}")
     if unused:
         raise TaskError(f"{task.name}: {unused[0]} is for torch, not for {describe(model)}")
-    if _is_estimator(model) and (task.learning_rate or task.weight_decay):
+    if is_estimator(model) and (task.learning_rate or task.weight_decay):
         raise TaskError(
             f"{task.name}: {describe(model)} does not use learning_rate and weight_decay; give "
             "them to it in model()"
@@ -308,5 +329,6 @@ def is_module(model: object) -> bool:
     return torch is not None and isinstance(model, torch.nn.Module)
 
 
-def _is_estimator(model: object) -> bool:
+def is_estimator(model: object) -> bool:
+    """Whether this is a model of scikit-learn; does not import that."""
     return type(model).__module__.startswith("sklearn.")

@@ -240,19 +240,7 @@ def load(
     text_model: str | None = None,
     backbones: str | os.PathLike[str] | None = None,
 ) -> Predictor:
-    """Load the model of a table, to predict with it.
-
-        model = p2pfl.load("heart.safetensors")
-        model.predict([{"age": 63, "sex": "male", "chol": 233}])
-
-    Args:
-        path: a file from `p2pfl export`, or a node's state directory.
-        model: one of those that `p2pfl models` lists there; by default the swarm's result.
-        image_model, text_model, backbones: where its backbone is, as for `p2pfl node`.
-
-    Raises:
-        ConfigError: there is no model, it is damaged, or it was not trained on a table.
-    """
+    """Load the model of a table, as `p2pfl.load` does."""
     path = Path(path).expanduser()
     folder = None if backbones is None else os.fspath(backbones)
     config = TableConfig(image_model=image_model, text_model=text_model, backbones=folder)
@@ -283,8 +271,8 @@ def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = No
     spec = spec_of_model(saved.about, path)
     if spec is None:
         raise ConfigError(
-            f"{path} was not trained on a table; load the weights of `p2pfl export` into the model "
-            "of its task file"
+            f"{path} was not trained on a table; use it with `p2pfl serve MODEL --task FILE`, or "
+            "in Python with p2pfl.load(MODEL, task=FILE)"
         )
     try:
         weights = Network(spec).layout.flatten(arrays)

@@ -18,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import TaskError
+from p2pfl.prediction.server import JSON, ROWS_MAX
 from p2pfl.products import media
 from p2pfl.products.tables.cells.options import ReadOptions
 from p2pfl.products.tables.columns.table import Cells, Table
@@ -25,12 +26,8 @@ from p2pfl.products.tables.model.predictions_file import predictions_csv
 from p2pfl.products.tables.model.predictor import Predictor, require_readable
 from p2pfl.products.tables.serving.served_model import ServedModel
 
-JSON = "application/json"
 CSV = "text/csv"
 IMAGE = "image/*"
-
-ROWS_MAX = 100_000
-"""Of a request; an answer can be hundreds of times as large as short rows."""
 
 _NO_CHARSETS = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined")
 """Python decodes these too, though they are no character sets; some take very long."""

@@ -1,128 +1,49 @@
-"""The model that is served, and its replacement when its source changes.
-
-Only files are watched, so a running node is never asked to save. A source that cannot be read
-leaves the previous model in service.
-"""
+"""The model of a table that is served, with its backbones and its id."""
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass
-from hashlib import blake2b
+from functools import partial
 from pathlib import Path
 
 from p2pfl.config import TableConfig
-from p2pfl.errors import P2pflError
+from p2pfl.prediction.following import Following, Served, id_of
 from p2pfl.products.tables.cells.embedders import Embedders
 from p2pfl.products.tables.model.network import Network
 from p2pfl.products.tables.model.predictor import Predictor, predictor_of
-from p2pfl.saved_models import read_model
-from p2pfl.storage.checkpoint_file import MODELS
-from p2pfl.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.storage.model_file import SavedModel
-from p2pfl.storage.provenance_text import MODEL_ID
 
-log = logging.getLogger(__name__)
-
-_POLL_S = 2.0
-_ID_BYTES = 6
+type ServedModel = Served[Predictor]
 
 
-@dataclass(frozen=True, slots=True)
-class ServedModel:
-    """A predictor with its origin.
-
-    Attributes:
-        id: see `model_id`.
-    """
-
-    predictor: Predictor
-    saved: SavedModel
-    id: str
-
-
-class ModelSource:
-    """Follows an exported file, or the chosen model of a state directory.
+class ModelSource(Following[Predictor]):
+    """Follows the model of a table.
 
     Args:
-        path, choice: as in `read_model`.
+        path, choice, first: as for `Following`.
         embedders: for its backbones, which all its models share.
-
-    Attributes:
-        model: the one in service.
 
     Raises:
         ConfigError: there is no model, it is damaged, or it was not trained on a table.
     """
 
     def __init__(
-        self, path: Path, choice: str | None = None, embedders: Embedders | None = None
+        self,
+        path: Path,
+        choice: str | None = None,
+        embedders: Embedders | None = None,
+        first: SavedModel | None = None,
     ) -> None:
-        self._embedders = embedders or Embedders(TableConfig())
-        self._path = path
-        self._choice = choice
-        self._stamps = _stamps(path)
-        self._failure = ""
-        self.model = _served(read_model(path, choice), path, self._embedders)
-
-    def refresh(self) -> bool:
-        """Read the source again if its files have changed; return whether the model has. Blocks."""
-        stamps = _stamps(self._path)
-        if stamps == self._stamps:
-            return False
-        self._stamps = stamps
-        try:
-            saved = read_model(self._path, self._choice, saves_first=False)
-            model = _served(saved, self._path, self._embedders)
-        except (P2pflError, OSError, MemoryError) as error:
-            if str(error) != self._failure:
-                log.warning("model %s stays in service: %s", self.model.id, error)
-            self._failure = str(error)
-            return False
-        self._failure = ""
-        is_new = model.id != self.model.id
-        self.model = model
-        return is_new
-
-    async def follow(self, on_change: Callable[[ServedModel], None]) -> None:
-        """Refresh until cancelled."""
-        while True:
-            await asyncio.sleep(_POLL_S)
-            if await asyncio.to_thread(self.refresh):
-                on_change(self.model)
+        make = partial(_served, path=path, embedders=embedders or Embedders(TableConfig()))
+        super().__init__(path, choice, make, first)
 
 
 def _served(saved: SavedModel, path: Path, embedders: Embedders) -> ServedModel:
     predictor = predictor_of(saved, path, embedders)
     predictor.load_backbones()
-    return ServedModel(predictor, saved, model_id(saved, predictor))
+    return Served(predictor, saved, model_id(saved, predictor))
 
 
 def model_id(saved: SavedModel, predictor: Predictor) -> str:
     """The id that all sites have for a sealed model; else a digest of spec and weights."""
     layout = Network(predictor.spec).layout
-    content = layout.digest.encode() + layout.flatten(saved.arrays).tobytes()
-    digest = blake2b(content, digest_size=_ID_BYTES).hexdigest()
-    sealed = saved.about.get(MODEL_ID, "")
-    # it goes into a header, and the file may be anybody's
-    return sealed if sealed.isascii() and sealed.isalnum() else digest
-
-
-def _stamps(path: Path) -> set[tuple[Path, int, int, int]]:
-    """What changes when a file that may hold or choose a model is written."""
-    stamps = set()
-    with suppress(OSError):
-        files = (
-            [*path.glob("*"), *path.glob(f"{MODELS}/*"), *path.glob(f"{QUESTIONS}/*.question")]
-            if path.is_dir()
-            else [path]
-        )
-        for file in files:
-            if not file.name.startswith(JOURNAL):
-                with suppress(OSError):  # replaced meanwhile
-                    found = file.stat()
-                    stamps.add((file, found.st_ino, found.st_mtime_ns, found.st_size))
-    return stamps
+    return id_of(saved, layout.digest.encode() + layout.flatten(saved.arrays).tobytes())

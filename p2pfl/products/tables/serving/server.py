@@ -1,52 +1,33 @@
-"""The HTTP routes of `p2pfl serve`.
-
-    GET  /, /v1/model   what the model predicts, its columns, and the limits
-    POST /v1/predict    rows as JSON or CSV; the answer has the same format unless Accept differs
-    GET  /health        whether it takes requests, for a load balancer
-
-Every answer names its model in a header, and an error is `{"error": sentence}`. Pages of other
-sites are refused as by a node (`lan.transport.browsers`). There is neither TLS nor a password.
-"""
+"""`p2pfl serve` for a table: rows come as JSON or CSV, and the answer has the same format."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import AsyncIterator, Collection
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Collection
 from dataclasses import replace
 from http import HTTPStatus
+from typing import Any
 
 from aiohttp import hdrs, web
-from aiohttp.typedefs import Handler
 
-from p2pfl.errors import ConfigError, NetworkError
-from p2pfl.lan.addresses import join
-from p2pfl.lan.transport.browsers import is_own_host, refusal
+from p2pfl.errors import ConfigError
+from p2pfl.prediction.server import JSON, Server, error_response, model_response
 from p2pfl.products.tables.cells.options import ReadOptions
+from p2pfl.products.tables.model.predictor import Predictor
 from p2pfl.products.tables.serving import formats
 from p2pfl.products.tables.serving.served_model import ModelSource, ServedModel
-from p2pfl.support.units import size_text
 
-MODEL_HEADER = "P2pfl-Model"
 NOTES_HEADER = "P2pfl-Notes"
 
 _NOTES_IN_HEADER = 3
-_BODY_TIMEOUT_S = 60.0
-_DRAIN_S = 8.0
-"""For requests that have begun before a stop; Docker kills a process ten seconds after it."""
-_SHUTDOWN_S = 1.0
-_ROUTES = "POST rows to /v1/predict, or GET /v1/model"
 
 
-class PredictionServer:
-    """Answers requests with the model that a source has in service.
+class PredictionServer(Server[Predictor]):
+    """Answers requests with the model of a table.
 
     Args:
-        source: of the model.
-        bytes_max: of a request's body.
+        source, bytes_max, hosts: as for `Server`.
         options: how to read rows, where not as the model's site did.
-        hosts: names to accept in the Host header, besides addresses and this device's name.
     """
 
     def __init__(
@@ -56,123 +37,11 @@ class PredictionServer:
         options: ReadOptions | None = None,
         hosts: Collection[str] = (),
     ) -> None:
-        self._source = source
-        self._bytes_max = bytes_max
+        super().__init__(source, bytes_max, hosts)
         self._options = options or ReadOptions()
-        self._hosts = {host.lower() for host in hosts}
-        self._computing = asyncio.Semaphore(1)  # bounds the memory of tables and answers
-        self._is_stopping = False
-        self._open_requests = 0
-        self._is_idle = asyncio.Event()
-        self._is_idle.set()
 
-    @asynccontextmanager
-    async def listening(self, host: str, port: int) -> AsyncIterator[str]:
-        """Serve for the duration of the block; yields `host:port`.
-
-        At its end no connection is accepted any more, and requests that have begun are answered.
-
-        Raises:
-            NetworkError: the address is taken, or not of this device.
-        """
-        app = web.Application(
-            middlewares=[self._counted, self._guard], client_max_size=self._bytes_max + 1
-        )
-        app.router.add_get("/", self._describe)
-        app.router.add_get("/v1/model", self._describe)
-        app.router.add_get("/health", self._health)
-        app.router.add_post("/v1/predict", self._predict)
-        runner = web.AppRunner(
-            app, access_log=None, shutdown_timeout=_SHUTDOWN_S, auto_decompress=False
-        )
-        await runner.setup()
-        try:
-            try:
-                await web.TCPSite(runner, host, port).start()
-            except (OSError, UnicodeError) as error:
-                why = str(getattr(error, "strerror", None) or error).rpartition(": ")[2]
-                raise NetworkError(
-                    f"cannot listen on {join(host, port)}: {why}; give another --port or --bind"
-                ) from None
-            yield join(*runner.addresses[0][:2])
-        finally:
-            try:
-                await self._drain(runner)
-            finally:
-                await runner.cleanup()
-
-    async def _drain(self, runner: web.AppRunner) -> None:
-        """Wait for open requests, since aiohttp's own shutdown stops reading their bodies."""
-        self._is_stopping = True
-        for site in runner.sites:
-            await site.stop()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_DRAIN_S):
-                await self._is_idle.wait()
-
-    @web.middleware
-    async def _counted(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Count a request as open until its answer is sent."""
-        if self._is_stopping:
-            why = "the server is stopping; send the request again"
-            response = _error(HTTPStatus.SERVICE_UNAVAILABLE, why, self._source.model)
-            response.force_close()
-            return response
-        self._open_requests += 1
-        self._is_idle.clear()
-        try:
-            answer = await handler(request)
-            with suppress(ConnectionError):
-                await answer.prepare(request)
-                await answer.write_eof()
-            return answer
-        finally:
-            self._open_requests -= 1
-            if not self._open_requests:
-                self._is_idle.set()
-
-    @web.middleware
-    async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        if why := refusal(request.headers, self._hosts):
-            if not is_own_host(request.headers.get(hdrs.HOST, ""), self._hosts):
-                why += ", or start `p2pfl serve` with --allow-host NAME"
-            return _error(HTTPStatus.FORBIDDEN, why)
-        try:
-            return await handler(request)
-        except web.HTTPRequestEntityTooLarge:
-            return self._too_large()
-        except web.HTTPClientError as error:
-            response = _error(error.status, f"{error.reason}; {_ROUTES}", self._source.model)
-            if hdrs.ALLOW in error.headers:
-                response.headers[hdrs.ALLOW] = error.headers[hdrs.ALLOW]
-            return response
-
-    async def _describe(self, request: web.Request) -> web.Response:
-        model = self._source.model
-        limits = {"limits": {"bytes": self._bytes_max, "rows": formats.ROWS_MAX}}
-        return _response(json.dumps(formats.description(model) | limits).encode(), model)
-
-    async def _health(self, request: web.Request) -> web.Response:
-        model = self._source.model
-        return _response(json.dumps({"status": "ok", "model": model.id}).encode(), model)
-
-    async def _predict(self, request: web.Request) -> web.Response:
-        is_packed = request.headers.get(hdrs.CONTENT_ENCODING, "identity") != "identity"
-        if is_packed or request.content_type.startswith("multipart/"):
-            why = "send the rows as the body itself, unpacked, as with curl --data-binary @FILE"
-            return _error(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, why, self._source.model)
-        if (request.content_length or 0) > self._bytes_max:
-            return self._too_large()
-        try:
-            async with asyncio.timeout(_BODY_TIMEOUT_S):
-                body = await request.read()
-        except TimeoutError, ConnectionError, web.RequestPayloadError:
-            why = f"the whole body did not arrive within {_BODY_TIMEOUT_S:g} s"
-            return _error(HTTPStatus.REQUEST_TIMEOUT, why, self._source.model)
-        async with self._computing:
-            if request.transport is None or request.transport.is_closing():
-                return _error(HTTPStatus.REQUEST_TIMEOUT, "the client has gone")
-            return await asyncio.to_thread(self._answer, self._source.model, request, body)
+    def _description(self, model: ServedModel) -> dict[str, Any]:
+        return formats.description(model)
 
     def _answer(self, model: ServedModel, request: web.Request, body: bytes) -> web.Response:
         predictor = model.predictor
@@ -184,48 +53,24 @@ class PredictionServer:
                     body = formats.as_utf8(body, request.charset)
                 except LookupError:
                     why = f"the charset '{request.charset[:40]}' is not known; send UTF-8"
-                    return _error(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, why, model)
+                    return error_response(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, why, model)
                 given = formats.format_of(body, request.content_type)
                 options = replace(options, encoding="utf-8")
             table, cells = formats.read_rows(predictor, body, given, options)
         except ConfigError as error:
-            return _error(HTTPStatus.BAD_REQUEST, str(error), model)
+            return error_response(HTTPStatus.BAD_REQUEST, str(error), model)
         notes = [*table.warnings, *predictor.cautions(table), *table.notes]
-        if _answer_format(request.headers.get(hdrs.ACCEPT, ""), given) == formats.JSON:
-            return _response(formats.json_answer(model, table, notes), model)
-        response = _response(formats.csv_answer(predictor, table, cells), model, formats.CSV)
+        if _answer_format(request.headers.get(hdrs.ACCEPT, ""), given) == JSON:
+            return model_response(formats.json_answer(model, table, notes), model)
+        response = model_response(formats.csv_answer(predictor, table, cells), model, formats.CSV)
         if notes:
             response.headers[NOTES_HEADER] = json.dumps(notes[:_NOTES_IN_HEADER])
         return response
 
-    def _too_large(self) -> web.Response:
-        why = (
-            f"the body has more than {size_text(self._bytes_max)}; send the rows in parts, or "
-            "start `p2pfl serve` with a larger --max-mb"
-        )
-        return _error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, why, self._source.model)
-
 
 def _answer_format(accept: str, given: str) -> str:
     """The format of the request, unless only the other one is asked for; JSON for an image."""
-    named = [form for form in (formats.JSON, formats.CSV) if form in accept.lower()]
+    named = [form for form in (JSON, formats.CSV) if form in accept.lower()]
     if given == formats.IMAGE:
-        return formats.JSON
+        return JSON
     return named[0] if len(named) == 1 else given
-
-
-def _response(
-    body: bytes, model: ServedModel | None, form: str = formats.JSON, status: int = HTTPStatus.OK
-) -> web.Response:
-    headers = {"Cache-Control": "no-store", "X-Content-Type-Options": "nosniff"}
-    if model is not None:
-        headers[MODEL_HEADER] = model.id
-    if form == formats.JSON:
-        body += b"\n"
-    return web.Response(
-        body=body, status=status, content_type=form, charset="utf-8", headers=headers
-    )
-
-
-def _error(status: int, why: str, model: ServedModel | None = None) -> web.Response:
-    return _response(json.dumps({"error": why}).encode(), model, status=status)

@@ -11,13 +11,14 @@ import pytest
 
 import p2pfl
 from p2pfl.config import TableConfig
+from p2pfl.prediction.server import MODEL_HEADER
 from p2pfl.products.tables.cells.embedders import Embedders
 from p2pfl.products.tables.cells.options import ReadOptions
 from p2pfl.products.tables.model.network import Network
 from p2pfl.products.tables.model.predictor import Predictor
 from p2pfl.products.tables.serving import formats
 from p2pfl.products.tables.serving.served_model import ModelSource, _served
-from p2pfl.products.tables.serving.server import MODEL_HEADER, NOTES_HEADER, PredictionServer
+from p2pfl.products.tables.serving.server import NOTES_HEADER, PredictionServer
 from p2pfl.storage import state_files
 from tests.cli.commands import output
 from tests.products.tables.made_up import patients, write

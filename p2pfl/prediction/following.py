@@ -1,0 +1,120 @@
+"""The model that is served, and its replacement when its source changes.
+
+Only files are watched, so a running node is asked to save only at the start. A source that cannot
+be read leaves the previous model in service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from hashlib import blake2b
+from pathlib import Path
+
+from p2pfl.errors import P2pflError
+from p2pfl.saved_models import read_model
+from p2pfl.storage.checkpoint_file import MODELS
+from p2pfl.storage.identity import JOURNAL, QUESTIONS
+from p2pfl.storage.model_file import SavedModel
+from p2pfl.storage.provenance_text import MODEL_ID
+
+log = logging.getLogger(__name__)
+
+POLL_S = 2.0
+_ID_BYTES = 6
+
+
+@dataclass(frozen=True, slots=True)
+class Served[P]:
+    """A predictor with its origin.
+
+    Attributes:
+        id: see `id_of`.
+    """
+
+    predictor: P
+    saved: SavedModel
+    id: str
+
+
+class Following[P]:
+    """Follows an exported file, or the chosen model of a state directory.
+
+    Args:
+        path, choice: as in `read_model`.
+        make: builds the predictor of each model that is read.
+        first: the model at that path, if the caller has read it already.
+
+    Attributes:
+        model: the one in service.
+
+    Raises:
+        ConfigError: there is no model, it is damaged, or `make` refuses it.
+    """
+
+    def __init__(
+        self,
+        path: Path,
+        choice: str | None,
+        make: Callable[[SavedModel], Served[P]],
+        first: SavedModel | None = None,
+    ) -> None:
+        self._path = path
+        self._choice = choice
+        self._make = make
+        self._stamps = None if first else _stamps(path)
+        self._failure = ""
+        self.model = make(first or read_model(path, choice))
+
+    def refresh(self) -> bool:
+        """Read the source again if its files have changed; return whether the model has. Blocks."""
+        stamps = _stamps(self._path)
+        if stamps == self._stamps:
+            return False
+        self._stamps = stamps
+        try:
+            model = self._make(read_model(self._path, self._choice, saves_first=False))
+        except (P2pflError, OSError, MemoryError) as error:
+            if str(error) != self._failure:
+                log.warning("model %s stays in service: %s", self.model.id, error)
+            self._failure = str(error)
+            return False
+        self._failure = ""
+        is_new = model.id != self.model.id
+        self.model = model
+        return is_new
+
+    async def follow(self, on_change: Callable[[Served[P]], None]) -> None:
+        """Refresh until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_S)
+            if await asyncio.to_thread(self.refresh):
+                on_change(self.model)
+
+
+def id_of(saved: SavedModel, content: bytes) -> str:
+    """The id that all sites have for a sealed model; else a digest of its content."""
+    sealed = saved.about.get(MODEL_ID, "")
+    if sealed.isascii() and sealed.isalnum():  # it goes into a header, and may be anybody's
+        return sealed
+    return blake2b(content, digest_size=_ID_BYTES).hexdigest()
+
+
+def _stamps(path: Path) -> set[tuple[Path, int, int, int]]:
+    """What changes when a file that may hold or choose a model is written."""
+    stamps = set()
+    with suppress(OSError):
+        files = (
+            [*path.glob("*"), *path.glob(f"{MODELS}/*"), *path.glob(f"{QUESTIONS}/*.question")]
+            if path.is_dir()
+            else [path]
+        )
+        for file in files:
+            if not file.name.startswith(JOURNAL):
+                with suppress(OSError):  # replaced meanwhile
+                    found = file.stat()
+                    stamps.add((file, found.st_ino, found.st_mtime_ns, found.st_size))
+    return stamps
