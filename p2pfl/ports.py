@@ -289,6 +289,8 @@ class Learner(Protocol):
         reload_every_s: pause between calls of `reload`; infinite if it is called only on request.
         reloaded: what the latest of those calls has found.
         predictor: makes a model from the shared and local arrays; may be called while a step runs.
+        present_data: of a task in a program; gives the loaded task with its present test data, this
+            node's present training data, and its shard.
     """
 
     layout: Layout
@@ -330,6 +332,7 @@ class Learner(Protocol):
     reload_every_s: float | None = None
     reloaded: Reloaded = Reloaded()
     predictor: Callable[[State], Predictor] | None = None
+    present_data: Callable[[], tuple[Any, Any, Any]] | None = None
 
     def initial(self) -> Vector:
         """The weights all nodes of the swarm start from: (d,) float32, from the swarm's seed."""

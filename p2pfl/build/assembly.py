@@ -19,6 +19,7 @@ from p2pfl.build.key_services import key_services
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.memory_check import estimate_memory
 from p2pfl.build.options import state_path
+from p2pfl.build.personal import PersonalModel
 from p2pfl.build.preparation import Prepared
 from p2pfl.build.role import Job, Role
 from p2pfl.build.saving import save_for_export
@@ -86,10 +87,12 @@ class Assembled:
 
     Attributes:
         services: its background tasks by name, such as the journal and the certificate renewal.
+        personal: of a node whose task runs in a program.
     """
 
     node: Node
     services: Mapping[str, Job]
+    personal: PersonalModel | None = None
 
     async def run(self) -> str:
         """Run the node with its services; return the reason why it stopped."""
@@ -172,6 +175,7 @@ async def assemble(
         if config.throttle.data_plan and lasting.plan is None:
             lasting.plan = state_files.load_plan(path, config.throttle.data_plan)
         learner_thread = stack.enter_context(closing(Worker(threads=1)))
+        in_learner_thread = StartGate.of_this_loop().guard(learner_thread)
         node = Node(
             node_id=state.node,
             incarnation=state.incarnation,
@@ -183,7 +187,7 @@ async def assemble(
             store=disk.checkpoints if role.keeps_models else None,
             clock=time.monotonic,
             executor=stack.enter_context(closing(Worker())),
-            learner_executor=StartGate.of_this_loop().guard(learner_thread),
+            learner_executor=in_learner_thread,
             scratch=disk.scratch,
             memory_estimate_bytes=None if hides_size else memory_estimate_bytes,
             rng=np.random.default_rng([ready.seed, state.incarnation]),
@@ -222,7 +226,13 @@ async def assemble(
         if config.state_dir:
             services["namesakes"] = partial(state_files.keep_notes, path, config.name, state.node)
         services |= role.services(node, path)
-        yield Assembled(node, services)
+        personal = None
+        if node.learner.present_data is not None:
+            personal = PersonalModel(node, in_learner_thread)
+            request = path / state_files.COMPARE_REQUEST
+            services["personal model"] = personal.run
+            services["comparison"] = partial(state_files.serve_questions, request, personal.answer)
+        yield Assembled(node, services, personal)
         lasting.documents = list(node.documents.store)
         lasting.unsaved = disk.checkpoints.unsaved
 

@@ -17,6 +17,7 @@ from numpy.typing import ArrayLike, NDArray
 from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.options import config_from_options, state_path
+from p2pfl.build.personal import MINE, PersonalModel
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.build.saving import check_saved
 from p2pfl.errors import ConfigError, SaveError, lack_of_memory, memory_errors
@@ -59,6 +60,7 @@ class RunningNode:
         self._resources = AsyncExitStack()
         self._feed: EventFeed | None = None
         self._serving: Serving | None = None
+        self._personal: PersonalModel | None = None
 
     @property
     def id(self) -> str:
@@ -117,15 +119,24 @@ class RunningNode:
         Args:
             name: a name or an id that `p2pfl models` lists, such as "mean" or "best". By default,
                 the node chooses. It chooses a seal only once it has stopped.
+                "mine" is that choice, fine-tuned on this device's data in the background. Until
+                it is ready, the call gives the choice itself, under its own name. After the node
+                has stopped, the call fine-tunes, and blocks meanwhile.
 
         Raises:
             ConfigError: there is no such model, or the task is a table or has its own `learner`.
         """
-        return self._open_serving().model(name, has_stopped=self._task.done())
+        serving, has_stopped = self._open_serving(), self._task.done()
+        if name == MINE and self._personal is not None:
+            return self._personal.model(serving, has_stopped=has_stopped)
+        return serving.model(name, has_stopped=has_stopped)
 
     def weights(self, name: str | None = None) -> dict[str, NDArray[Any]]:
         """Return a copy of that model's shared, local and frozen arrays, as `p2pfl export` does."""
-        return self._open_serving().weights(name, has_stopped=self._task.done())
+        serving, has_stopped = self._open_serving(), self._task.done()
+        if name == MINE and self._personal is not None:
+            return serving.whole(self._personal.checkpoint(has_stopped=has_stopped))
+        return serving.weights(name, has_stopped=has_stopped)
 
     def reload(self) -> None:
         """Say that there are new data; the node calls the task's data functions after its cycle.
@@ -380,7 +391,7 @@ async def run_node(
         ready = ready.with_learner(learner)
         parts = await stack.enter_async_context(assemble(ready, wrap_transport, lasting))
         parts.node.throttle.is_held = handle.node.throttle.is_held
-        handle.node = parts.node
+        handle.node, handle._personal = parts.node, parts.personal
         if handle._feed is not None:
             handle._feed.follow(parts.node)
         return parts
@@ -417,7 +428,7 @@ async def run_node(
         try:
             async with background(node=run_and_save()) as (task,):
                 handle = RunningNode(unstarted[0].node, task, ready.role.sums)
-                handle._resources = outer
+                handle._resources, handle._personal = outer, unstarted[0].personal
                 try:
                     yield handle
                     if ready.role.sums is not None:

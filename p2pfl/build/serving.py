@@ -89,10 +89,7 @@ class Serving:
             return replace(known.model, reason=reason, taken_at=taken_at)
         if known and began < known.fresh_until and not has_stopped:
             return replace(known.model, reason=reason)
-        found = self._find(name)
-        predictor = node.learner.predictor(self._arrays(found))
-        taken_at = found.provenance.date or time.time()
-        model = Model(name, reason, steps_of(found.age), taken_at, predictor)
+        model = self.copy(name, reason, self._find(name))
         now = time.monotonic()
         copy = _Copy(version, now + self._pause.record(now - began), model)
         put_bounded(self._copies, name, copy, _COPIES_KEPT)
@@ -100,7 +97,22 @@ class Serving:
 
     def weights(self, name: str | None, *, has_stopped: bool) -> dict[str, NDArray[Any]]:
         """See `RunningNode.weights`."""
-        found = self._find(self.node.result(sealed=has_stopped).name if name is None else name)
+        return self.whole(self.served(has_stopped)[1] if name is None else self._find(name))
+
+    def served(self, has_stopped: bool) -> tuple[str, Checkpoint]:
+        """Return the model that the node chooses, with its name; it is no copy."""
+        name = self.node.result(sealed=has_stopped).name
+        return name, self._find(name)
+
+    def copy(self, name: str, reason: str, found: Checkpoint) -> Model:
+        """Make a model that is ready to predict."""
+        assert self.node.learner.predictor is not None
+        predictor = self.node.learner.predictor(self._arrays(found))
+        taken_at = found.provenance.date or time.time()
+        return Model(name, reason, steps_of(found.age), taken_at, predictor)
+
+    def whole(self, found: Checkpoint) -> dict[str, NDArray[Any]]:
+        """Copy the shared, local and frozen arrays of a model."""
         arrays = self._arrays(found)
         arrays |= {key: one.copy() for key, one in self._frozen.items() if key not in arrays}
         tied = unpack_json(found.learner[TIED]) if TIED in found.learner else {}

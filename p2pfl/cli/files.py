@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -25,7 +25,6 @@ from p2pfl.product_loader import SPEC_FACT
 from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
-    from p2pfl.learning.task.personal import Personal
     from p2pfl.ports import Checkpoint
     from p2pfl.storage.checkpoint_file import CheckpointFile
 
@@ -82,7 +81,9 @@ Examples:
 @model_option
 @click.option("--mine", is_flag=True, help="Fine-tune it on this device's data first.")
 @click.option(
-    "--steps", type=click.IntRange(1), default=100, show_default=True, help="Local steps of --mine."
+    "--steps",
+    type=click.IntRange(1),
+    help="Local steps of --mine. Default: as many as do best on this device's test data.",
 )
 @click.option(
     "--pretrained",
@@ -111,7 +112,7 @@ def export(
     out: Path,
     model: str | None,
     mine: bool,
-    steps: int,
+    steps: int | None,
     pretrained: bool,
     task: str | None,
     levels: tuple[Path, ...],
@@ -129,6 +130,8 @@ def export(
     A table's model can also be saved as .onnx, which holds the encoding of its columns and runs
     without p2pfl.
     """
+    if steps is not None and not mine:
+        raise ConfigError("--steps is for --mine; add that, or leave it out")
     if out.suffix.lower() == ".onnx":
         if mine or pretrained or task:
             raise ConfigError(
@@ -151,38 +154,33 @@ def export(
     from p2pfl.storage import state_files
     from p2pfl.storage.kept_models import choose_model
 
-    tuned: list[Personal] = []
+    tuning: dict[str, Any] = {}
 
     def check(found: CheckpointFile) -> None:
         if not (mine or found.layout.is_opaque):  # --mine trains it; the other has its own error
             check_trained(state_dir, found, model)
 
     def run_task(found: CheckpointFile) -> Checkpoint:
-        from p2pfl.build import load_task, task_config
-        from p2pfl.learning.data.scaling import Scaling
-        from p2pfl.learning.task import prepare
-        from p2pfl.learning.task.personal import fine_tune
+        from p2pfl.cli.device_stats import device_data, personal_model
 
         if SPEC_FACT in found.about:
             raise ConfigError(
                 "--mine and --pretrained need a task file; export a table's model plainly"
             )
-        config = task_config(state_dir, task)
-        loaded, shard = load_task(config, allow_code=allow_code or task is not None)
-        if mine and loaded.is_private:
+        data = device_data(state_dir, found, task, allow_code=allow_code)
+        if mine and data.parts.task.is_private:
             echo(
                 "--mine adds no noise: epsilon does not cover this model, so keep it here", err=True
             )
-        loaded = replace(loaded, scaling_in_use=Scaling.of_model(found.about))
-        parts = prepare(loaded, config.swarm, config.threads)
-        tuned.append(fine_tune(parts, shard, found.saved, found.about["layout"], steps * mine))
+        saved, scores = personal_model(data, found, steps if mine else 0, quiet=quiet)
+        tuning.update(scores)
         if pretrained:
             from p2pfl.learning.task.pretrained import save_pretrained
 
-            save_pretrained(parts, out)
+            save_pretrained(data.parts, out)
         if mine:  # the score was of the model before
-            return replace(tuned[0].saved, provenance=replace(found.saved.provenance, score=None))
-        return tuned[0].saved
+            return replace(saved, provenance=replace(found.saved.provenance, score=None))
+        return saved
 
     def rebuild_loop(found: CheckpointFile) -> Checkpoint:
         from p2pfl.core.parameters.parameters import names_in
@@ -193,7 +191,7 @@ def export(
         return found.saved
 
     is_quick = not (mine or pretrained) and _size(state_dir) < _LARGE_BYTES
-    with progress_note("exporting the model", quiet=quiet or is_quick):
+    with progress_note("exporting the model", quiet=quiet or is_quick or mine):
         state_files.request_export(state_dir, model)
         if not pretrained:
             change = run_task if mine else None
@@ -215,18 +213,14 @@ def export(
     facts["contributors"] = dict(found.saved.provenance.contributors)
     if model or found.saved.provenance.contributors or found.saved.provenance.denied_trainers:
         text += f"\n{describe_model(found)}"
-    notes = choice_notes(state_dir, found, model)
+    notes = choice_notes(state_dir, found, model) + tuning.pop("notes", [])
     facts["notes"] = notes
     text += "".join(f"\nnote: {note}" for note in notes)
     if mine:
-        before, after = tuned[0].before, tuned[0].after
-        figure = "loss" if None in (before.accuracy, after.accuracy) else "accuracy"
-        facts[figure] = both = {"common": getattr(before, figure), "mine": getattr(after, figure)}
-        data = (
-            "samples of this device that were left out" if tuned[0].is_own_data else "test samples"
-        )
-        text += f"\nfine-tuned for {steps} steps: {figure} {both['common']:.3f} -> "
-        text += f"{both['mine']:.3f} on {after.samples} {data}"
+        from p2pfl.cli.device_stats import tuning_text
+
+        facts |= tuning
+        text += f"\n{tuning_text(tuning)}"
     if as_json or not quiet:
         echo(json.dumps(facts) if as_json else text)
 

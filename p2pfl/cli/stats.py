@@ -1,4 +1,4 @@
-"""`p2pfl stats`: the report on all sites' tables, from any member or from its state directory."""
+"""`p2pfl stats`: the report on all sites' tables, or a task's comparison with training alone."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ import click
 
 from p2pfl.cli import answers
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
+from p2pfl.cli.models import model_option
 from p2pfl.cli.new_files import check_new
-from p2pfl.cli.options import UserPath, json_option, running_node_argument
+from p2pfl.cli.options import UserPath, allow_code, json_option, running_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
 from p2pfl.support import system
@@ -27,13 +28,17 @@ if TYPE_CHECKING:
 _TIMEOUT_S = 20.0
 _ASKED_MAX = 8
 _REPORT_BYTES_MAX = 64 << 20
-_NO_TABLES = "start a node with `p2pfl node TABLE --label COLUMN`, or wait until one has been heard"
+_NO_TABLES = (
+    "start a node with `p2pfl node TABLE --label COLUMN`, or wait until one has been heard; for a "
+    "task, run this on the node's own device, with the node's name"
+)
 
 
 @click.command(
     epilog="""\b
 Examples:
   p2pfl stats north                    a node of this device, running or not
+  p2pfl stats anna --task my_task.py   has joining helped this device?
   p2pfl stats --swarm heart            from any node that mDNS finds
   p2pfl stats 192.168.1.5:4000 --key-file swarm.key
   p2pfl stats north --column age
@@ -53,6 +58,12 @@ Examples:
     type=UserPath(path_type=Path),
     help="Write the site's rows that the model gets most wrong to this HTML file, instead.",
 )
+@click.option(
+    "--task", type=UserPath(), metavar="FILE", help="The node's task file, which is trained here."
+)
+@click.option("--steps", type=click.IntRange(1), help="The most steps of each of its trainings.")
+@model_option
+@allow_code
 @answers.question_option
 @answers.sheet_options
 @observer_options
@@ -63,6 +74,10 @@ def stats(
     columns: tuple[str, ...],
     is_whole: bool,
     mistakes: Path | None,
+    task: str | None,
+    steps: int | None,
+    model: str | None,
+    allow_code: bool,
     number: int | None,
     out: Path | None,
     as_tsv: bool,
@@ -76,17 +91,35 @@ def stats(
     Any member has the figures of all sites. A site's own state directory also has the scores that
     it does not publish.
 
+    For a node of this device that trains a task, it trains that task alone and fine-tunes the
+    swarm's model, and scores all three on this device's test data. Nothing of that is sent.
+
     The state directory of a node with --roster asks all sites for their totals instead, and each
     has to approve. --question, --out and --tsv are for such a node.
     """
     from p2pfl.cli.asking import is_roster_node
+    from p2pfl.cli.device_stats import comparison, comparison_lines, has_task
     from p2pfl.cli.resolve import as_path, state_dir_of
-    from p2pfl.cli.stats_text import report_lines
 
     if which is None and keys["cert"] is None and keys["state_dir"] is not None:
         which = as_path(keys["state_dir"])
     state_dir = None if which is None else state_dir_of(which, swarm)
-    if state_dir is not None and is_roster_node(state_dir) and mistakes is None:
+    is_roster = state_dir is not None and is_roster_node(state_dir)
+    of_tables = columns or is_whole or mistakes or number is not None or out or as_tsv
+    of_task = task or steps or model or allow_code
+    if state_dir is not None and not (is_roster or of_tables) and has_task(state_dir):
+        if of_task or not _has_published(state_dir):
+            found = comparison(state_dir, task, model, steps, allow_code=allow_code)
+            echo(json.dumps(found) if as_json else "\n".join(comparison_lines(found)))
+            return
+    elif of_task:
+        raise ConfigError(
+            "--task, --steps, --model and --allow-code need the name or state directory of a node "
+            "of this device that trains a task, and none of the options for tables"
+        )
+    from p2pfl.cli.stats_text import report_lines
+
+    if state_dir is not None and is_roster and mistakes is None:
         _summed(state_dir, columns, number, answers.Output(out, as_tsv, as_json, overwrite))
         return
     if number is not None or out is not None or as_tsv:
@@ -108,6 +141,14 @@ def stats(
     is_brief = sys.stdout.isatty() and not (is_whole or columns)
     for line in report_lines(report, is_brief=is_brief):
         echo(line)
+
+
+def _has_published(state_dir: Path) -> bool:
+    """Whether the node has statistics of columns, as a task with `swarm_scaling` does."""
+    from p2pfl.products.tables.analytics.sites import SiteReader
+    from p2pfl.storage.documents_file import load_documents
+
+    return bool(SiteReader().read(load_documents(state_dir)))
 
 
 def _summed(

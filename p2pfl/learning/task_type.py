@@ -51,6 +51,7 @@ class Task:
         record_ids: with privacy, () or (what `train_data` gave) -> an id for each record, which
             stays with it; a record with a new id gets a budget of its own.
         owners: () -> the owner of each training sample, for the partition `owners`.
+        test_owners: () -> the same for the test data, so that a shard is compared on its own.
         swarm_scaling: x is standardised by each column's mean and deviation over all sites.
         scaling_in_use: those figures; set by the node, not in the file.
         reload_every_s: pause after which `train_data` is called again, > 0.
@@ -90,6 +91,7 @@ class Task:
     columns: Any = None
     record_ids: Any = None
     owners: Any = None
+    test_owners: Any = None
     swarm_scaling: bool = False
     scaling_in_use: Scaling | None = None
     reload_every_s: float | None = None

@@ -45,7 +45,7 @@ class TaskModel:
         return f"<TaskModel {self._source.model.id}>"
 
     def predict(self, *inputs: Any, **named: Any) -> Any:
-        """Return the outputs for a batch, as [`Model.predict`][p2pfl.build.serving.Model] does."""
+        """Return the outputs for a batch, in the forms that `node.model()` takes and gives."""
         return self._present().predictor.predict(*inputs, **named)
 
     @property

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,13 +12,7 @@ from numpy.typing import NDArray
 from p2pfl.report.figures import Cell
 from p2pfl.support.records import CELL_ROWS
 
-Verdict = Literal["better", "worse", "no better", "unclear", "too few rows", "withheld"]
-
 Z = 1.96
-_NEGLIGIBLE = 0.005
-"""A smaller difference of AUC or R² counts as none."""
-_WORTHWHILE = 0.02
-"""A larger one must not be overlooked."""
 _POINTS = 8
 _SLOPE_STEPS = 50
 _EVEN_SPREAD = math.sqrt(3) * ((2 * np.arange(_POINTS) + 1) / _POINTS - 1)
@@ -150,10 +143,3 @@ def _auc(cells: Sequence[Cell]) -> tuple[float, float]:
 def _share_below(counts: NDArray[np.float64]) -> NDArray[np.float64]:
     """For each of ascending points; its own rows count half."""
     return np.asarray((counts.cumsum() - counts / 2) / counts.sum())
-
-
-def verdict_of(gain: float, margin: float) -> Verdict:
-    """Judge a gain of AUC or R²; "unclear" if a worthwhile one is possible but not shown."""
-    if abs(gain) > max(margin, _NEGLIGIBLE):
-        return "better" if gain > 0 else "worse"
-    return "no better" if abs(gain) + margin < _WORTHWHILE else "unclear"

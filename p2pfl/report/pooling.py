@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import NormalDist
 
-from p2pfl.report.estimates import Estimate, Verdict, Z, share, verdict_of, weighted_mean
+from p2pfl.learning.comparison.paired import Verdict, verdict_of
+from p2pfl.report.estimates import Estimate, Z, share, weighted_mean
 from p2pfl.report.sites import Site, by_test_set
 
 RARE_SHARE = 0.3

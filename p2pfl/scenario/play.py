@@ -104,13 +104,19 @@ def run_for_script(
 
 def with_comparisons(trace: Trace, folder: Path | None = None) -> Trace:
     """Return a trace with the baselines that its scenario asks for; raises as `play`."""
-    from p2pfl.scenario.sim_engine.baseline import with_baselines  # the stages import this module
+    # the stages import this module
+    from p2pfl.scenario.sim_engine.baseline import with_baselines, with_own_gains
+
+    models_alone = {}
 
     def run_alone(only: Scenario, name: str) -> Trace:
         try:
-            return _run(only, trace.engine, folder and folder / "alone" / name, is_alone=True)
+            found = _run(only, trace.engine, folder and folder / "alone" / name, is_alone=True)
         except ProgramError as error:
             raise ProgramError(f"in its run for measure.alone, {error}") from error.__cause__
+        if name in found.models:
+            models_alone[trace.names.index(name)] = found.models[name]
+        return found
 
     measure = trace.scenario.measure
     if not (measure.alone or measure.pooled or measure.fedavg):
@@ -118,6 +124,8 @@ def with_comparisons(trace: Trace, folder: Path | None = None) -> Trace:
     with one_thread(), late_imports():
         if measure.alone and trace.may_end:
             trace = with_runs_alone(trace, run_alone)
+            if trace.scenario.program is None:
+                trace = with_own_gains(trace, models_alone)
         return with_baselines(trace)
 
 

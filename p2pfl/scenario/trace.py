@@ -7,7 +7,7 @@ that were down, are NaN; nothing is interpolated.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.learning.comparison.paired import Difference
 from p2pfl.ports import State
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.spec.labels import Labels
@@ -164,6 +165,8 @@ class Trace:
         byzantine: indices of the byzantine nodes, which count in no figure but `deaths`.
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
         scores_alone: those of each node in it, by name.
+        gains: by name, a node's model against training alone, on test rows like its own data. The
+            first figure is the one that is shown.
         baselines: (T,) accuracy of "pooled" and "fedavg", if `measure` asks for them.
         baseline_losses: (T,) their test loss, and the final one of "alone" at every sample.
         node_steps: local steps taken by each node.
@@ -248,10 +251,11 @@ class Trace:
     start_links: tuple[tuple[int, int], ...] = ()
     link_use: LinkUse = field(default_factory=LinkUse)
     overloaded: tuple[int, ...] = ()
+    gains: Mapping[str, Sequence[Difference]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         by_name = self.models, self.results, self.ended_s, self.members, self.scores_alone
-        for values in (*by_name, self.node_data):
+        for values in (*by_name, self.node_data, self.gains):
             if isinstance(values, ByName):
                 values.labelled(self.node_labels.indices)
 

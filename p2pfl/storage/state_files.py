@@ -50,6 +50,8 @@ KEYS_REQUEST = "keys-request"
 RESTORE_REQUEST = "restore-request"
 COST_REQUEST = "cost-request"
 """Its question is `deny` or `retire`, a space and the member, or else `initial`."""
+COMPARE_REQUEST = "compare-request"
+"""Its question is the most steps that each training may take, or 0."""
 LISTENING = "listening"
 """Has `HOST:PORT` of the last start's socket; p2pfl 0.16 did not write it. The journal has only the
 advertised address, which may be a port that is forwarded only from outside."""

@@ -180,7 +180,7 @@ async def test_every_command_takes_the_name_of_a_node(home, access):
         assert (await run(json_output, "export", "anna", "m.npz"))["swarm"] == "kitchen"
     assert (await run(json_output, "models", "anna"))["models"]
     assert "not trained on a table" in await run(refusal, "predict", "anna", "new.csv")
-    assert "no statistics of a table" in await run(refusal, "stats", "anna")
+    assert "no statistics of a table" in await run(refusal, "stats", "anna", "--all")
     assert "has no model 'abc'" in await run(refusal, "restore", "anna", "abc")
     assert "is not running" in await run(refusal, "page", "kitchen/anna")
 

@@ -16,6 +16,7 @@ ELSEWHERE = {
     "tests/cli/test_page.py::test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c": [
         "page --open"
     ],
+    "tests/cli/test_serve.py::test_it_serves_the_model_of_a_task": ["serve --task"],
     "tests/cli/test_sums.py::"
     "test_sites_get_tables_and_a_model_and_keep_them_when_their_nodes_stop": [
         "regress",

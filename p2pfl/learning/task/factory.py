@@ -102,6 +102,8 @@ def build_learner(
         learner = cast(Learner, DrawnData(learner, task))
     if learner.predictor is not None:
         learner.predictor = partial(with_preparation, parts.task, parts.schema, learner.predictor)
+    if task.is_embedded:
+        learner.present_data = lambda: (parts, train, shard)
     if not (reloads and hasattr(learner, "use")):
         return learner
     from p2pfl.learning.task.reloading import PrivateReloading, Reloading

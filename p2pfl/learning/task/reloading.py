@@ -6,6 +6,7 @@ import logging
 import math
 from collections import Counter
 from copy import copy
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -40,6 +41,7 @@ class Reloading(Wrapper):
     Attributes:
         generators: as in `call_data`.
         test: the test data in use.
+        test_mark: changes when they are known to.
     """
 
     def __init__(self, inner: Learner, parts: LoadedTask, shard: Shard | None, train: Data) -> None:
@@ -55,8 +57,11 @@ class Reloading(Wrapper):
         self._schema = parts.schema
         self._shard = shard
         self._known = fingerprints(train)
-        self._test_mark = count(parts.test), digest_of(parts.test)
+        self.test_mark = count(parts.test), digest_of(parts.test)
         self.test = parts.test
+        self._train = train
+        if inner.present_data is not None:
+            self.present_data = lambda: (replace(parts, test=self.test), self._train, shard)
 
     @property
     def evaluation_steps(self) -> float | None:
@@ -65,7 +70,7 @@ class Reloading(Wrapper):
 
     def reload(self) -> str:
         """Use what the data functions give now; describe the change of the training data."""
-        train = self._use_anew()
+        train = self._train = self._use_anew()
         known, digest = fingerprints(train), digest_of(train)
         new = (Counter(known.tolist()) - Counter(self._known.tolist())).total()
         dropped = len(self._known) + new - len(known)
@@ -94,7 +99,7 @@ class Reloading(Wrapper):
             self._refuse_loss("test_data", had_samples=not is_empty(self.test))
             return False
         mark = count(test), digest_of(test)
-        is_other = mark != self._test_mark
+        is_other = mark != self.test_mark
         if not is_other and mark[1]:
             return False
         if not hasattr(self._inner, "use_test"):
@@ -103,7 +108,7 @@ class Reloading(Wrapper):
             )
         with user_errors("test_data()", task.path):
             self._inner.use_test(test)
-        self._test_mark, self.test = mark, test
+        self.test_mark, self.test = mark, test
         return is_other
 
     def _use_anew(self) -> Data:

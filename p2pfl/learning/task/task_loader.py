@@ -88,7 +88,7 @@ def find_task(text: str, *, allow_code: bool = False, seed: int = 0) -> Task:
     if path is not None:
         check_code(text, allow_code=allow_code)
         return _load(path, seed)
-    if text.endswith(_IN_MEMORY):
+    if is_in_memory(text):
         raise TaskError(f"the task was {text}; give --task FILE with the same model and data")
     path = Path(text)
     if path.suffix == ".py":
@@ -136,6 +136,11 @@ def _load(path: Path, seed: int) -> Task:
 def name_in_memory(source: object) -> str:
     """What stands for a task object or module in a node's configuration."""
     return _name_of(source) + _IN_MEMORY
+
+
+def is_in_memory(name: str) -> bool:
+    """Whether this is what `name_in_memory` has given."""
+    return name.endswith(_IN_MEMORY)
 
 
 def task_in_memory(source: object, seed: int = 0) -> Task:

@@ -14,6 +14,7 @@ from p2pfl.scenario.engine.dealing import Dealer
 from p2pfl.scenario.spec import Scenario
 
 if TYPE_CHECKING:
+    from p2pfl.learning.comparison.paired import Difference
     from p2pfl.learning.private.private import Mechanism
 
 
@@ -37,10 +38,15 @@ class TableFiles(Protocol):
 
 
 class SimulatedTables(Protocol):
-    """Creates the simulator's learners, and scores their models."""
+    """Creates the simulator's learners, and scores their models.
+
+    Attributes:
+        gains: by node, what `notes` has found of its model against training alone.
+    """
 
     layout: Layout
     dealer: Dealer
+    gains: dict[int, list[Difference]]
 
     def create(self, index: int, seed: int, mechanism: Mechanism | None) -> Learner:
         """Return the learner of one node."""

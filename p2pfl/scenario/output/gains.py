@@ -12,6 +12,7 @@ from p2pfl.scenario.trace import Scores, Trace
 
 _SIGNS = {"accuracy": 1, "loss": -1}
 """The direction in which a score is better; that of a user's metric is not known."""
+_TIMES = ["time alone", "in the swarm"]
 
 
 class Row(NamedTuple):
@@ -42,19 +43,64 @@ def both_scores(trace: Trace) -> dict[str, tuple[Scores, Scores]]:
 
 
 def gains(trace: Trace, most: int) -> Gains | None:
-    """Compare by accuracy, or else by loss or the first metric; None without any of them.
+    """Compare on the nodes' own test rows if those are known; None without any score.
 
     Args:
         most: of more nodes, so many are shown, evenly from the lowest change to the highest.
     """
+    found = _on_own_rows(trace) if trace.gains else _as_scored(trace)
+    if found is None or len(found.rows) <= most:
+        return found
+    known = [row for row in found.rows if not math.isnan(row.together - row.alone)]
+    known.sort(key=lambda row: row.together - row.alone)
+    places = {round(at * (len(known) - 1) / (most - 1)) for at in range(most)}
+    rows = [row for at, row in enumerate(known) if at in places]
+    more = f" Here are {len(rows)}, from the lowest change up; summary.json has all."
+    return Gains(found.verdict + more, found.head, rows)
+
+
+def _on_own_rows(trace: Trace) -> Gains:
+    key = next(iter(trace.gains.values()))[0].figure
+    found = {name: one for name, each in trace.gains.items() for one in each if one.figure == key}
+    times = _times(trace)
+    head = ["node", f"{title(key) if key in _SIGNS else key} alone", "in the swarm", "change"]
+    form = ".4g" if key == "loss" else ".3f"
+    rows = []
+    for name, one in found.items():
+        cells = [trace.node_labels.title(name), _text(one.reference, form), _text(one.value, form)]
+        cells += [f"{one.change_text}, {one.verdict}", *times.get(name, ())]
+        rows.append(Row(one.reference, one.value, cells))
+    better, worse = (sum(one.verdict == v for one in found.values()) for v in ("better", "worse"))
+    verdict = (
+        f"On test rows like its own, the swarm is clearly better than training alone for "
+        f"{better:,} of {len(found):,} nodes, and worse for {worse:,}."
+    )
+    if len(trace.scores_alone) > len(found):
+        verdict += f" The other {len(trace.scores_alone) - len(found):,} were not compared."
+    return Gains(verdict, head + _TIMES * bool(times), rows)
+
+
+def _times(trace: Trace) -> dict[str, list[str]]:
+    """By node, the cells that say when it ended alone and in the swarm; empty if none has."""
+    both = both_scores(trace)
+    if not any("seconds" in scores for pair in both.values() for scores in pair):
+        return {}
+    return {
+        name: [f"{one['seconds']:,.1f} s" if "seconds" in one else "not ended" for one in pair]
+        for name, pair in both.items()
+    }
+
+
+def _as_scored(trace: Trace) -> Gains | None:
+    """Compare by accuracy, or else by loss or the first metric."""
     both = both_scores(trace)
     keys = [key for alone, _ in both.values() for key in alone if key != "seconds"]
     if not keys:
         return None
     key = next((key for key in _SIGNS if key in keys), keys[0])
-    has_times = any("seconds" in scores for pair in both.values() for scores in pair)
+    times = _times(trace)
     head = ["node", f"{title(key)} alone", "in the swarm", "change"]
-    head += ["time alone", "in the swarm"] * has_times
+    head += _TIMES * bool(times)
     form = ".3f" if key == "accuracy" else ".4g"
     rows = []
     for name, pair in both.items():
@@ -65,19 +111,15 @@ def gains(trace: Trace, most: int) -> Gains | None:
             _text(together, form),
             _text(together - alone, "+" + form),
         ]
-        times = [f"{one['seconds']:,.1f} s" if "seconds" in one else "not ended" for one in pair]
-        rows.append(Row(alone, together, cells + times * has_times))
+        rows.append(Row(alone, together, cells + times.get(name, [])))
     known = [row for row in rows if not math.isnan(row.together - row.alone)]
     better = sum(_SIGNS.get(key, 1) * (row.together - row.alone) > 0 for row in known)
     verdict = (
         f"The {title(key)} is {'better' if key in _SIGNS else 'higher'} in the swarm than alone "
         f"for {better:,} of {len(known):,} nodes."
     )
-    if len(rows) > most:
-        known.sort(key=lambda row: row.together - row.alone)
-        places = {round(at * (len(known) - 1) / (most - 1)) for at in range(most)}
-        rows = [row for at, row in enumerate(known) if at in places]
-        verdict += f" Here are {len(rows)}, from the lowest change up; summary.json has all."
+    if trace.scenario.program is None:
+        verdict += " That is on the test rows of all nodes; on its own, a node may gain less."
     return Gains(verdict, head, rows)
 
 

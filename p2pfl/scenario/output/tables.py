@@ -176,6 +176,14 @@ def _by_node(trace: Trace) -> dict[str, Any]:
         },
         "ended_s": dict(trace.ended_s),
         "scores": scores,
+        "gains": {
+            name: {
+                one.figure: {"alone": one.reference, "swarm": one.value}
+                | {"margin": one.margin, "verdict": one.verdict}
+                for one in found
+            }
+            for name, found in trace.gains.items()
+        },
         "limited_by": (limit := bottleneck(trace)) and limit.name,
         "failures": failures(trace),
         "warnings": list(trace.warnings),

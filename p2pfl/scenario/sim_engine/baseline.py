@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import replace
 
@@ -16,14 +16,18 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
-from p2pfl.ports import Clock, Evaluation, Learner
+from p2pfl.learning.comparison.local_run import LocalRun
+from p2pfl.learning.comparison.scoring import Candidate
+from p2pfl.ports import Clock, Evaluation, Learner, State, with_defaults
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.alone import with_scores_alone
 from p2pfl.scenario.load import common_config
 from p2pfl.scenario.sim_engine import central
 from p2pfl.scenario.sim_engine.learners import Learners
+from p2pfl.scenario.sim_engine.own_gains import OwnGains
 from p2pfl.scenario.sim_engine.step_history import StepHistory
 from p2pfl.scenario.spec.measures import METRIC
+from p2pfl.scenario.spec.selectors import ByName
 from p2pfl.scenario.trace import Floats, Scores, Trace
 from p2pfl.sim.host import Batchable
 from p2pfl.support.units import count_text
@@ -154,17 +158,23 @@ def with_baseline(trace: Trace) -> Trace:
         honest = [index for index in training if index not in scenario.byzantine]
         taken = trace.node_steps or [trace.steps // len(training)] * scenario.nodes
         steps = [min(taken[index], STEPS_MAX) for index in honest]
-        _, found = train_alone([learners.create(index, 0) for index in honest], steps)
+        own, runs = OwnGains(trace, learners, honest), {}
+        for index, limit in zip(honest, steps, strict=True):
+            learner = with_defaults(learners.create(index, 0))
+            start = Candidate(learner.initial(), learner.state_without_moments())
+            runs[index] = LocalRun(learner, start, limit, own.scorers.get(index))
+        found = train_alone(list(runs.values()))
+        trace = _with_gains(trace, own, runs if found else {})
     names = scenario.names
     scores = {names[index]: _scores(one) for index, one in zip(honest, found, strict=False)}
     if not any(scores.values()):
         return replace(trace, notes=(*trace.notes, "accuracy alone could not be measured"))
     count = " to ".join(f"{one:,}" for one in sorted({min(steps), max(steps)}))
-    note = f"alone: each node learnt from its own data for {count} steps, same test set"
+    note = f"alone: each node learnt from its own data for {count} steps"
     if max(taken) > STEPS_MAX:
         note += f"; in the swarm it took up to {max(taken):,}"
     if scenario.task.has_tables and trace.engine != "virtual":
-        note += "; that set has the rows of all sites, unlike a real node's own"
+        note += "; it was scored on the rows of all sites, unlike a real node"
     return with_scores_alone(trace, scores, note)
 
 
@@ -174,30 +184,34 @@ def _scores(found: Evaluation) -> Scores:
     return {name: one for name, one in scores.items() if one is not None and not math.isnan(one)}
 
 
-def train_alone(
-    learners: Sequence[Learner], steps: int | Sequence[int]
-) -> tuple[int, list[Evaluation]]:
-    """Train each learner separately; return the most steps taken and each one's scores.
+def with_own_gains(trace: Trace, models_alone: Mapping[int, State]) -> Trace:
+    """Return the trace of a task with epochs, compared with the models of its nodes' runs alone.
 
-    Args:
-        learners: they advance together, so that their steps can be batched.
-        steps: of all learners, or of each.
+    Raises:
+        TaskError: the task cannot be used.
+    """
+    with closing(Learners(trace.scenario)) as learners:
+        return _with_gains(trace, OwnGains(trace, learners, list(models_alone)), models_alone)
+
+
+def _with_gains(trace: Trace, own: OwnGains, alone: Mapping[int, LocalRun | State]) -> Trace:
+    gains = ByName({**trace.gains, **own.against(alone)})
+    return replace(trace, gains=gains, notes=(*trace.notes, *own.notes))
+
+
+def train_alone(runs: Sequence[LocalRun]) -> list[Evaluation]:
+    """Advance the runs together, so that their steps can be batched.
 
     Returns:
-        No scores if a learner failed.
+        Their last models' scores on the common test set; none if a learner failed.
     """
-    weights, done = [learner.initial() for learner in learners], 0
-    wanted = [steps] * len(learners) if isinstance(steps, int) else steps
     try:
-        while blocks := {
-            at: min(_BLOCK, own - done) for at, own in enumerate(wanted) if own > done
-        }:
-            for at, block in blocks.items():
-                if isinstance(learner := learners[at], Batchable):
-                    learner.begin(weights[at], block, None)
-            for at, block in blocks.items():
-                weights[at] = weights[at] + learners[at].step(weights[at], block, None).delta
-            done += max(blocks.values())
-        return done, [learner.evaluate(own) for learner, own in zip(learners, weights, strict=True)]
+        while blocks := [(run, steps) for run in runs if (steps := run.next_steps(_BLOCK))]:
+            for run, steps in blocks:
+                if isinstance(run.learner, Batchable):
+                    run.learner.begin(run.last.weights, steps, None)
+            for run, steps in blocks:
+                run.advance(steps)
+        return [run.learner.evaluate(run.last.weights) for run in runs]
     except LearnerError:
-        return done, []
+        return []

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import cast
 
 import numpy as np
@@ -23,7 +23,8 @@ from numpy.typing import NDArray
 from p2pfl.core.parameters import Vector
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import TaskError
-from p2pfl.learning.data.data import as_arrays, inputs_of, labels
+from p2pfl.learning.comparison.paired import Difference
+from p2pfl.learning.data.data import as_arrays, inputs_of, labels, subset
 from p2pfl.learning.no_data import NoData
 from p2pfl.learning.partition import OWNERS, Shard, shards, shifted
 from p2pfl.learning.private.inversion import Target
@@ -31,7 +32,8 @@ from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.simulated import poison
 from p2pfl.learning.simulated.batched import TEST_ROWS, BatchedTrainer
 from p2pfl.learning.simulated.quadratic import Quadratic
-from p2pfl.learning.task import find_task, prepare, with_hyperparameters
+from p2pfl.learning.task import Prepared, find_task, prepare, with_hyperparameters
+from p2pfl.learning.task.device_data import DeviceData
 from p2pfl.learning.task.loading import owners_of
 from p2pfl.learning.user_code import unreceived
 from p2pfl.node.config_checks import unused_by
@@ -139,6 +141,7 @@ class Learners:
         if self._trains == "backdoor":
             parts = prepare(poison.triggered_test(task), swarm, test_rows=TEST_ROWS)
             self._trigger = parts.learner(parts.train, 0, parts.model)
+        self._honest_task = task
         is_poisoned = self._trains in poison.KINDS
         if is_poisoned:
             task = poison.poisoned(task, self._trains)
@@ -149,6 +152,7 @@ class Learners:
         owners = owners_of(task, partition)
         places = self.dealer.places(owners)
         dealt = owners if places is None else places
+        self._partition, self._swarm = partition, swarm
         self._rows = shards(y[:samples], count, partition, self._seed, dealt)
         if partition != spec.split():
             self._notes.append(NO_CLASSES)
@@ -218,6 +222,28 @@ class Learners:
         assert self._trainer is not None
         rows = np.unique(np.concatenate([self._rows[index] for index in indices]))
         return self._trainer.learner(seed=_seed(self._seed), rows=rows)
+
+    def device_data(self, index: int) -> DeviceData | None:
+        """What an honest node would have on a device; None unless the task is read once."""
+        if self._trainer is None:
+            return None
+        nodes, partition = len(self._rows), self._partition
+        shard = Shard(index, nodes, partition, self._seed)
+        if partition.rule == OWNERS:  # they are dealt to the nodes with data
+            place = index - sum(other < index for other in self._without_data)
+            count = nodes - len(self._without_data)
+            shard = Shard(place, count, partition, self._seed, self.dealer.places)
+        return DeviceData(self._whole_task, subset(self._trainer.train, self._rows[index]), shard)
+
+    @cached_property
+    def _whole_task(self) -> Prepared:
+        """The trainer's has only a sample of the test data, which may be poisoned."""
+        return prepare(self._honest_task, self._swarm)
+
+    @property
+    def gains(self) -> Mapping[int, list[Difference]]:
+        """For tables, what `notes` has found of the nodes' models against training alone."""
+        return {} if self._tables is None else self._tables.gains
 
     def curious(self, world: World, scenario: Scenario) -> Curious:
         """Set attackers that read records on a world.

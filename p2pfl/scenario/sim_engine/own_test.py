@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
+from p2pfl.learning.comparison.own_test import rows_like
 from p2pfl.learning.data.data import Data, is_empty
 from p2pfl.learning.partition import has_classes
 from p2pfl.ports import Evaluation, Learner, Wrapper
@@ -49,12 +50,7 @@ def _evaluate(
     """Score on test rows in the proportions of the own classes, and put the common ones back."""
     counts = learner.class_rows if counts is None else counts
     x, y = test()
-    rows: list[int] = []
-    if counts is not None and counts.any():
-        scale = np.bincount(y[y >= 0], minlength=1).max() / counts.max()
-        for one, count in enumerate(counts):
-            rows += np.flatnonzero(y == one)[: round(scale * count)].tolist()
-    if not rows:
+    if counts is None or not (rows := rows_like(counts, y)).size:
         return Evaluation(np.nan, None, 0)
     learner.use_test((x[rows], y[rows]))
     try:

@@ -308,6 +308,7 @@ class SimulatedStage(HostStage):
                 *[COMMON_CHOICE] * self._chose_by_common_test,
             ],
             "models": ByName({names[at]: learners.arrays(at, one) for at, one in models.items()}),
+            "gains": ByName({names[at]: found for at, found in learners.gains.items()}),
             "node_data": learners.dealer.node_data,
             "latest_accuracy": self.latest_accuracy(),
             "records_read": self._curious and self._curious.records_read,

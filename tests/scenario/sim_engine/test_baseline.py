@@ -10,6 +10,8 @@ import pytest
 
 from p2pfl import Scenario
 from p2pfl.errors import ConfigError
+from p2pfl.learning.comparison.local_run import LocalRun
+from p2pfl.learning.comparison.scoring import Candidate
 from p2pfl.learning.partition import Shard, parse_partition
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.learning.task import BUILT_IN, build_learner
@@ -37,12 +39,16 @@ def learners(nodes: int) -> list[Learner]:
     ]
 
 
+def runs(learners: list[Learner], steps: int) -> list[LocalRun]:
+    return [LocalRun(one, Candidate(one.initial()), steps) for one in learners]
+
+
 def test_the_baseline_is_plain_local_training() -> None:
     expected = []
     for learner in learners(3):
         weights = learner.initial()
         expected.append(learner.evaluate(weights + learner.step(weights, 40, None).delta))
-    assert train_alone(learners(3), 40) == (40, expected)
+    assert train_alone(runs(learners(3), 40)) == expected
 
 
 def test_a_run_is_compared_with_no_more_steps_than_its_nodes_took() -> None:
@@ -63,7 +69,7 @@ def test_a_model_that_breaks_has_no_figure() -> None:
     initial = np.full_like(broken[0].initial(), np.nan)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(broken[0], "initial", lambda: initial)
-        assert train_alone(broken, 100)[1] == []
+        assert train_alone(runs(broken, 100)) == []
 
 
 def quadratic(target, samples):

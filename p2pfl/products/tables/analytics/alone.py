@@ -8,6 +8,7 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfl.core.parameters import Vector
+from p2pfl.learning.comparison.local_run import steps_enough
 from p2pfl.products.tables.analytics.comparison import Predictions, compare
 from p2pfl.products.tables.analytics.findings import Scores
 from p2pfl.products.tables.model.carry_over import carry_over
@@ -18,9 +19,6 @@ from p2pfl.products.tables.spec.spec import Spec
 
 STEPS_MIN = 3000
 """Before it is compared with the swarm, unless fewer are enough for its rows."""
-_PASSES = 100
-"""Over the rows. On six tables, further ones gained nothing or overfitted."""
-_ENOUGH_MIN, _ENOUGH_MAX = 1000, 100_000
 
 
 class Alone:
@@ -45,8 +43,7 @@ class Alone:
         self._learner = TableLearner(shared.site, _own_spec(shared), swarm="alone", seed=0)
         self._weights: Vector = self._learner.initial()
         self.steps: int = 0
-        for_rows = _PASSES * self._learner.samples // BATCH_ROWS
-        self.steps_enough = min(max(for_rows, _ENOUGH_MIN), _ENOUGH_MAX)
+        self.steps_enough = steps_enough(self._learner.samples, BATCH_ROWS)
         if before is not None:
             network = self._learner.network
             kept = carry_over(before._learner.network, before._weights, network, self._weights)

@@ -19,6 +19,7 @@ from p2pfl.config import DeviceConfig
 from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.replication.documents import Document
 from p2pfl.errors import LearnerError, TaskError
+from p2pfl.learning.comparison.paired import Verdict
 from p2pfl.node import Node
 from p2pfl.products.tables.analytics.alone import STEPS_MIN, Alone
 from p2pfl.products.tables.analytics.checks import find_warnings
@@ -38,7 +39,6 @@ from p2pfl.products.tables.model.site import Examples
 from p2pfl.products.tables.spec.published import FINDINGS
 from p2pfl.products.tables.spec.summary import Summary, summarize
 from p2pfl.products.tables.task.task import TableTask
-from p2pfl.report.estimates import Verdict
 from p2pfl.report.figures import Gain
 from p2pfl.storage.budget_file import BudgetFile
 

@@ -15,20 +15,18 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.learning.comparison.paired import Verdict, Z, margin_of, verdict_of
 from p2pfl.products.tables.analytics.findings import Metrics, Scores
 from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.model.scores import auc, rankable
-from p2pfl.report.estimates import Verdict, verdict_of
 from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
 from p2pfl.support.units import figure
 
 type Predictions = NDArray[np.float64]
 """(n, classes) probabilities, or (n,) a quantity."""
 
-_Z = 2.0
-"""Standard errors in a 95 % interval; a little over 1.96, since the rows may be few."""
 _INTERIM_Z = 3.0
-"""A model in training is compared again and again, and would cross `_Z` by chance sooner or later.
+"""A model in training is compared again and again, and would cross `Z` by chance sooner or later.
 This is the usual bound for interim looks (Haybittle, British Journal of Radiology 44, 1971)."""
 
 
@@ -61,7 +59,7 @@ def compare(
     influence = partial(auc_influence, people=people) if classes else _r2_influence
     differences = influence(truth, swarm) - influence(truth, alone)
     gain = _rounded(scores.swarm.main - scores.alone.main)
-    margin = (_INTERIM_Z if is_interim else _Z) * math.hypot(*differences)
+    margin = margin_of(differences, _INTERIM_Z if is_interim else Z)
     if classes:
         # two perfect scores show no variance, yet one more row could cost either of them this much
         ranked = rankable(truth, people)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Literal
 
 from p2pfl.core.replication.documents import Document
+from p2pfl.learning.comparison.paired import Verdict
 from p2pfl.products.tables.analytics.checks import DataWarning, columns_by_key, find_warnings
 from p2pfl.products.tables.analytics.classes import differing_classes
 from p2pfl.products.tables.analytics.columns import ColumnReport, column_report
@@ -15,7 +16,6 @@ from p2pfl.products.tables.analytics.findings import Scores
 from p2pfl.products.tables.analytics.left_out import left_out_columns
 from p2pfl.products.tables.analytics.sites import KnownSite, SiteReader
 from p2pfl.products.tables.spec.published import TASK_LABEL
-from p2pfl.report.estimates import Verdict
 from p2pfl.support.records import CELL_ROWS, Record
 
 FIGURES_MAX = 20_000

@@ -20,10 +20,11 @@ from p2pfl.config import TableConfig
 from p2pfl.config.device import MEDIA_KEYS
 from p2pfl.core.parameters import Vector
 from p2pfl.errors import LearnerError
+from p2pfl.learning.comparison.paired import Difference
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.ports import Evaluation, Update
 from p2pfl.products.tables.analytics.alone import STEPS_MIN, Alone
-from p2pfl.products.tables.analytics.comparison import scores_text
+from p2pfl.products.tables.analytics.comparison import main_name, scores_text
 from p2pfl.products.tables.model import scores
 from p2pfl.products.tables.model.learner import TableLearner
 from p2pfl.products.tables.model.network import Network
@@ -56,6 +57,7 @@ class TableLearners:
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
+        self.gains: dict[int, list[Difference]] = {}
         is_private = scenario.node.privacy.is_on
         folder = mkdtemp()  # `pooled` needs its images and embeddings
         weakref.finalize(self, shutil.rmtree, folder, ignore_errors=True)
@@ -130,6 +132,9 @@ class TableLearners:
             found = alone.score(model)
         except LearnerError:
             found = None
+        if found and found.alone and found.alone.main is not None and found.swarm.main is not None:
+            pair = found.alone.main, found.swarm.main
+            self.gains[index] = [Difference(main_name(found), *pair, found.margin)]
         text = "a model has diverged" if found is None else scores_text(found)
         return f"{self.scenario.names[index]} ({self._titles[index]}): {text}"
 
