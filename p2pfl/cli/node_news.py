@@ -15,6 +15,7 @@ from typing import Any
 
 from p2pfl.core.events import ACCEPTED
 from p2pfl.dashboard.attendance import Attendance
+from p2pfl.dashboard.view import is_earlier
 from p2pfl.dashboard.wording import result_text, run_text
 from p2pfl.runtime.throttle import RATE_LIMITED
 from p2pfl.support.units import size_text
@@ -160,7 +161,7 @@ def _figures(status: Status) -> dict[str, str]:
 def kept_model_text(status: Status) -> str:
     """Return what follows a score that is not of the present model."""
     name = status.get("scored_model")
-    return "" if name in (None, "", "mean", "latest") else f" (of the earlier model '{name}')"
+    return f" (of the earlier model '{name}')" if is_earlier(name) else ""
 
 
 def _score_text(status: Status) -> str:

@@ -184,10 +184,11 @@ async def follow(
     """
     view: View | None = None
     lost, lost_node = "", ""
+    first: list[str] = []  # a change of key is no reason to turn to another node
     keys = KeyFollower(credentials, state_dir) if credentials else None
     async with session(credentials, CONNECT_S) as client:
         while True:
-            candidates = dict.fromkeys([*(view.addresses if view else ()), *addresses])
+            candidates = dict.fromkeys([*first, *(view.addresses if view else ()), *addresses])
             if not candidates:
                 yield Snapshot(None, _LOOKING, is_live=False)
             for address in candidates:
@@ -210,9 +211,11 @@ async def follow(
                         await asyncio.sleep(RETRY_S)
                         await keys.renew(swarm)
                     lost, lost_node = f", under the new key {keys.credentials.tag}", ""
+                    first = [address]
                     yield Snapshot(view, "the swarm has a new key", is_live=False)
                 else:
                     lost, lost_node = f", since {node} is gone: {why}", view.node
+                    first = []
                     yield Snapshot(view, f"{node} is gone: {why}", is_live=False)
                 break
             else:

@@ -250,6 +250,7 @@ class WatchApp(App[None]):
         text = Text(f"swarm '{view.swarm}'  {view.counts}\n" if view else "", "bold")
         text.append(source, "not bold green" if is_live else "red")
         if view is not None:
+            text.append("" if is_live else f"\nthese figures are from {clock(view.at)}", "red")
             text.append("".join(f"\n{line}" for line in view.progress))
             text.append("".join(f"\n{notice}" for notice in view.notices), "yellow")
             text.append(f"\n{view.figures}\n{view.traffic}", "not bold")

@@ -111,6 +111,8 @@ class View:
         self.figures = ", ".join(
             f"{title} {format_value(value, form)}" for title, value, form in shown
         )
+        if number(figures.get("mean_accuracy")) is not None and raw.get("scored"):
+            self.figures += printable(f"; the accuracy is {raw['scored']}")
         self.traffic = (
             f"{format_value(rates['bytes_in_per_s'], 'bytes')}/s in, "
             f"{format_value(rates['bytes_out_per_s'], 'bytes')}/s out, "

@@ -86,7 +86,7 @@ FIELDS = (
     Field("reach", "reach", "how it is reached, if not both ways", "text"),
     Field("accuracy", "accuracy", "of the swarm's model, on the node's test data", "ratio"),
     Field("test_loss", "test loss", "of the swarm's model, on the node's test data", "number"),
-    Field("scored_model", "of", "the model that the node has scored", "text"),
+    Field("scored_model", "of model", "the model that the node has scored", "text"),
     Field("own_accuracy", "own", "accuracy of the node's own model", "ratio"),
     Field("loss", "loss", "mean training loss of its latest cycle", "number"),
     Field("learning_rate", "rate", "learning rate of its latest cycle", "number"),
@@ -202,6 +202,7 @@ def number(value: object) -> float | None:
 # --- the view -----------------------------------------------------------------------------------
 
 _FRESH_S = 60.0
+_NOT_HERE = HEARD_OF, LEFT, Status.DEAD, *FORMER
 _DENIED_SHOWN = 64
 """Of those that never were members here, such as the entries of a long deny list."""
 _REFUSALS = frozenset(Reason) - {Reason.MALFORMED, Reason.UNREACHABLE}
@@ -301,6 +302,7 @@ def view(
         "warnings": list(status.get("warnings") or ()),
         "absences": _absences(status),
         "alarms": _alarms(shown),
+        "scored": _scored(shown),
         "replaced": [status["replaced"]["text"]] if status.get("replaced") else [],
         "throttled": list(status.get("throttled") or ()),
     }
@@ -309,14 +311,43 @@ def view(
 def _absences(status: Mapping[str, Any]) -> list[str]:
     """Name the members that the swarm misses; after the end of a run it misses none."""
     kept = {one["node"]: one["text"] for one in status.get("kept_classes") or ()}
+    absent = _absent(status)
     names = sorted(
         one["name"] or node[:8]
-        for node, one in _absent(status).items()
+        for node, one in absent.items()
         if one["state"] == ABSENT and node not in kept
     )
-    if not names or (progress_of(status) or {}).get("state") == "ended":
-        return list(kept.values())
-    return [*kept.values(), f"{list_text(names)} {'is' if len(names) == 1 else 'are'} absent"]
+    texts = list(kept.values())
+    if (progress_of(status) or {}).get("state") == "ended":
+        return texts
+    texts += [
+        one_line(
+            f"{one['name']} is locked out; `p2pfl retire {node[:8]}` ends the warning about it"
+        )
+        for node, one in absent.items()
+        if one["state"] == LOCKED_OUT and one["name"] in (status.get("may_have_forgotten") or ())
+    ]
+    if names:
+        texts.append(f"{list_text(names)} {'is' if len(names) == 1 else 'are'} absent")
+    return texts
+
+
+def is_earlier(scored_model: object) -> bool:
+    """Return whether a score with this `scored_model` is not that of the present model."""
+    return scored_model not in (None, "", "mean", "latest")
+
+
+def _scored(shown: Iterable[Mapping[str, Any]]) -> str:
+    """Say which models the present members have scored, in words that follow a score."""
+    scoring = [one for one in shown if one["scored_model"] and one["state"] not in _NOT_HERE]
+    earlier = [one for one in scoring if one["scores_earlier"]]
+    if not earlier:
+        return "of the present model" if scoring else ""
+    names = sorted({f"'{one['scored_model']}'" for one in earlier})
+    text = f"of the earlier model{'s' * (len(names) > 1)} {list_text(names)}"
+    if len(earlier) < len(scoring):
+        text += f" at {len(earlier)} of {len(scoring)} nodes"
+    return one_line(text)
 
 
 def _alarms(shown: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -326,7 +357,7 @@ def _alarms(shown: Iterable[Mapping[str, Any]]) -> list[str]:
         for one in shown
         if one["alarm"] not in (None, "", "none")
         and not one["is_self"]
-        and one["state"] not in (HEARD_OF, LEFT, Status.DEAD, *FORMER)
+        and one["state"] not in _NOT_HERE
     )
     return [list_text(alarms)] if alarms else []
 
@@ -403,6 +434,7 @@ def _node(
         "addresses": member["addresses"],
         "address": next(iter(member["addresses"]), None),
         "own_steps": max(steps, default=None),
+        "scores_earlier": is_earlier(values["scored_model"]),
         "throttled": throttled if isinstance(throttled, str) else "",
         "overloaded": reported.get("overloaded") is True and _is_here(member, absence),
         "heard_ago_s": _heard_ago_s(member, reported, absence),

@@ -104,6 +104,28 @@ async def test_an_unreachable_node_is_502_and_a_refusal_is_relayed() -> None:
             assert (response.status, response.content_type) == (406, "text/plain")
 
 
+async def test_a_stream_ends_with_its_key_and_a_node_under_another_is_named() -> None:
+    credentials = Credentials.observer(KEY)
+
+    async def current_key() -> Credentials:
+        return credentials
+
+    async with (
+        live_node("laptop", swarm_key=KEY) as laptop,
+        proxied() as (proxy, _),
+        http_client() as browser,
+    ):
+        live = f"{proxy.page(laptop.address, current_key)}v1/live"
+        async with browser.get(live) as response:
+            await anext(events(response))
+            credentials.rekey(SwarmKey.new())
+            with pytest.raises(aiohttp.ClientError):
+                await response.read()
+        async with browser.get(live) as response:
+            assert response.status == 502
+            assert "has another key than this device" in await response.text()
+
+
 async def test_a_members_response_is_never_served_as_html() -> None:
     async def lie(_: web.Request) -> web.Response:
         headers = {"Refresh": "0;url=http://evil.com", "Content-Security-Policy": "script-src *"}

@@ -38,7 +38,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
         *("format", "at", "node", "name", "swarm", "is_keyed", "version"),
         *("parameters", "uptime_s", "started", "incarnation", "nodes", "unlisted", "incompatible"),
         *("links", "overall", "staleness", "merges", "timeline", "curves", "rates", "throttled"),
-        *("absences", "alarms", "replaced"),
+        *("absences", "alarms", "replaced", "scored"),
         *("privacy", "warnings", "fields", "fault_model", "topology", "has_tables"),
         *("label", "classes", "progress", "roster", "weighting"),
     }
@@ -46,7 +46,7 @@ def test_the_view_has_every_key_of_its_format() -> None:
     keys = {field["key"] for field in found["fields"]}
     assert set(found["nodes"][0]) == keys | OPTIONAL | {
         *("is_self", "addresses", "throttled", "refusals", "suspended", "denied"),
-        *("denied_at", "overloaded", "alerts"),
+        *("denied_at", "overloaded", "alerts", "scores_earlier"),
     }
     assert {"key", "title", "meaning", "format"} <= set(found["fields"][0])
 
@@ -96,6 +96,30 @@ def test_the_table_shows_who_is_locked_out_and_who_has_not_confirmed_the_key() -
     text = "\n".join(member_lines(found | {"neighbours": []}))
     assert (text.count("locked out"), text.count("alive, new key not confirmed")) == (2, 1)
     assert "2 locked out" in View(FakeDashboard(found).view()).counts
+
+
+def test_a_warning_about_a_locked_out_member_comes_with_the_command_that_ends_it() -> None:
+    found = status(member(BORIS), keys={"locked_out": {BORIS: "b"}})
+    assert FakeDashboard(found).view()["absences"] == []
+    (text,) = FakeDashboard(found | {"may_have_forgotten": ["b"]}).view()["absences"]
+    assert "`p2pfl retire bbbbbbbb`" in text
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "text"),
+    [
+        ("mean", "latest", "of the present model"),
+        ("best", "best", "of the earlier model 'best'"),
+        ("mean", "shared", "of the earlier model 'shared' at 1 of 2 nodes"),
+    ],
+)
+def test_the_view_says_which_model_the_present_members_have_scored(own, other, text) -> None:
+    reports = [report(BORIS, scored_model=other), report(CHLOE, scored_model="sealed")]
+    members = member(BORIS), member(CHLOE, status="dead")
+    found = status(*members, reports=reports, scored_model=own, overall={"mean_accuracy": 0.9})
+    seen = FakeDashboard(found).view()
+    assert seen["scored"] == text
+    assert f"the accuracy is {text}" in View(seen).line()
 
 
 def test_the_alarms_of_present_members_get_a_banner() -> None:

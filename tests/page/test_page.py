@@ -188,8 +188,8 @@ def test_the_table_sorts_by_every_column_with_unknown_values_last(browser: Any) 
 def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) -> None:
     with Node(view()) as node, visit(browser, node.url, ignore=REFUSED) as page:
         node.stop()
-        wait(page, "state", "the node is gone: trying again")
-        assert page.title().startswith("× gone")
+        wait(page, "state", "no answer from the node: trying again")
+        assert page.title().startswith("× not live")
         assert names(page), "what was known stays to be read"
         again = {"incarnation": 2, "started": NOW + 5, "at": NOW + 9, "merges": [], "timeline": []}
         node.view |= {**again, "curves": {"nodes": {}, "overall": [[NOW + 9, 0.5, 0.4, 3]]}}

@@ -1,11 +1,14 @@
-"""Real nodes in a real browser: a new status field, and the proxy of `p2pfl page`."""
+"""Real nodes in a real browser: a new status field, a lock-out, and the proxy of `p2pfl page`."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +20,7 @@ from click.testing import CliRunner
 from p2pfl.cli import cli
 from p2pfl.dashboard import view
 from p2pfl.node import status
+from tests.access.devices import Devices
 from tests.dashboard.page_nodes import live_node
 from tests.dashboard.test_proxy import KEY, proxied
 from tests.page.visit import REFUSED, TIMEOUT_MS
@@ -128,6 +132,30 @@ async def test_a_proxied_page_survives_a_restart_of_its_node(browser: Any) -> No
         await seen.shows("state", "the node has stopped")
         assert [text for text in seen.errors if REFUSED not in text] == []
         assert await context.cookies() == []
+
+
+async def test_an_open_page_follows_a_lock_out_and_tells_when_its_command_has_ended(
+    browser: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    async with Devices(tmp_path) as devices, await browser.new_context() as context:
+        await devices.meet("anna", "laptop")
+        command = sys.executable, "-m", "p2pfl", "page", str(devices.paths["anna"])
+        process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+        try:
+            assert process.stdout is not None
+            seen = await tab(context)
+            await seen.opens((await process.stdout.readline()).decode().strip())
+            await seen.shows("members-body", "laptop")
+            await devices.lock_out("anna", "laptop")
+            await seen.shows("members-body", "locked out")
+            await seen.shows("state", "live")
+        finally:
+            process.terminate()
+            await process.communicate()
+        await seen.shows("state", "the command that served this page has ended")
+        await seen.shows("since", "old")
+        assert [text for text in seen.errors if REFUSED not in text] == []
 
 
 async def test_a_page_at_another_port_of_this_device_gets_nothing(browser: Any) -> None:

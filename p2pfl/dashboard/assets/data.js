@@ -1,9 +1,10 @@
 // Entry point of the Data view: polls the node's report (`/v1/data`) and shows it. A part of the
 // page is rebuilt only when its own figures have changed.
 
+import { showConnection } from "./connection.js";
 import { columnCard, figure, siteTable } from "./data-columns.js";
 import { byId, el, named, setFacts, setItems, setText } from "./dom.js";
-import { Ending, farewell } from "./ending.js";
+import { Ending } from "./ending.js";
 import { write } from "./format.js";
 import { follow } from "./live.js";
 import { followTheme } from "./theme.js";
@@ -22,6 +23,7 @@ const NO_SCORES =
 let report = null;
 let is_whole = false;
 const ending = new Ending();
+const links = { stream: null, report: [] };
 
 const show = (id, items, make) => setItems(byId(id), items, JSON.stringify, make);
 
@@ -118,11 +120,13 @@ function showReport() {
   show("notes", report.notes, (note) => el("p", {}, note));
 }
 
-function showState(link, words) {
-  const [state, text] = farewell(ending.view, link === "live") ?? [link, words];
-  document.querySelector("nav").hidden = link === "gone" && state !== link;
-  document.documentElement.dataset.state = state;
-  setText(byId("state"), text);
+// The stream knows why a node is not reached; without a fault there, the report's state holds.
+function showState(changed) {
+  Object.assign(links, changed);
+  const [link, why] = links.stream?.[0] === "live" ? links.report : (links.stream ?? links.report);
+  if (!link) return;
+  document.querySelector("nav").hidden = link !== "live";
+  showConnection(ending.view, link, why);
 }
 
 async function fetchReport() {
@@ -137,10 +141,10 @@ async function fetchReport() {
 async function poll() {
   const found = await fetchReport();
   setTimeout(poll, POLL_MS);
-  if (!found) return showState("gone", "the node does not answer");
-  if (found.format !== 1) return showState("refused", "the node speaks another version: reload the page");
+  if (!found) return showState({ report: ["gone", ""] });
+  if (found.format !== 1) return showState({ report: ["outdated", "reload the page"] });
   report = found;
-  showState("live", "live");
+  showState({ report: ["live", ""] });
   showReport();
 }
 
@@ -151,4 +155,4 @@ byId("more").addEventListener("click", () => {
 });
 followTheme();
 poll();
-follow({ view: (view) => ending.show(view), report: (one) => ending.takeReport(one) });
+follow({ view: (view) => ending.show(view), report: (one) => ending.takeReport(one), state: (...stream) => showState({ stream }) });

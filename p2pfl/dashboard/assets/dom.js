@@ -49,6 +49,21 @@ export function setItems(parent, items, keyOf, make, update = () => {}) {
   for (const item of items) update(parent.kept.get(keyOf(item)), item);
 }
 
+// Show the hint that follows a table's box while the table is wider than that.
+export function tellOfScrolling(box) {
+  box.nextElementSibling.hidden = box.scrollWidth <= box.clientWidth;
+}
+
+// A browser takes a button for visible that lies under the table's pinned first column.
+export function keepFocusInSight(box) {
+  box.addEventListener("focusin", ({ target }) => {
+    const pinned = target.closest("tr")?.firstElementChild;
+    if (!pinned || pinned.contains(target)) return;
+    const hidden = pinned.getBoundingClientRect().right + 6 - target.getBoundingClientRect().left;
+    if (hidden > 0) box.scrollLeft -= hidden;
+  });
+}
+
 // Terms and their values: [term, value, note, kind]; page.css has colours for some kinds.
 export function setFacts(list, facts) {
   const make = ([term]) => el("div", {}, el("dt", {}, term), el("dd"), el("dd", { class: "note" }));

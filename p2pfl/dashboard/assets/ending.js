@@ -16,12 +16,13 @@ export const finalOf = (view) => (hasEnded(view) && view.progress.result?.is_fin
 const isPartial = (view) => hasEnded(view) && Boolean(view.progress.is_partial || finalOf(view)?.is_partial);
 export const isStopping = (view) => view?.nodes.find(({ is_self }) => is_self)?.state === "leaving";
 
-// The header's state, title and reason where the node has said why it goes; else null.
+// The header's state and title where the node has said why it goes, and after a run's end the
+// text below them; else null.
 export function farewell(view, is_connected) {
   const why = is_connected ? "" : "this page keeps the node's last figures";
   if (isPartial(view)) return ["partial", "the run has ended without all nodes", why];
   if (hasEnded(view)) return ["ended", "the run has ended", why];
-  return !is_connected && isStopping(view) ? ["stopped", "the node has stopped", why] : null;
+  return !is_connected && isStopping(view) ? ["stopped", "the node has stopped"] : null;
 }
 
 export class Ending {

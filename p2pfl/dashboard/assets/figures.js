@@ -2,11 +2,12 @@
 
 import { Chart } from "./chart.js";
 import { byId, setText } from "./dom.js";
-import { isKnown, shortened, write } from "./format.js";
+import { isKnown, write } from "./format.js";
 
 const SHORTEST_S = 30;
 const LINES = 100; // maximum number of per-node lines
-const SCORED = "Scored: the model that each node serves, or that its script reports on.";
+
+const scoredText = ({ scored }) => (scored ? `The latest is ${scored}.` : "Scored: the model that each node serves, or that its script reports on.");
 
 // `lines` maps legend names to columns of the series `swarm[of]`.
 const CHARTS = {
@@ -62,7 +63,7 @@ export class Figures {
   update() {
     const { swarm } = this;
     const { run, marks } = swarm;
-    const now = swarm.now();
+    const now = swarm.known_until;
     const until = run ? run.seconds || 1 : Math.ceil(now);
     const first = [swarm.overall, ...swarm.curves.values()].map((points) => points[0]?.[0] ?? now);
     const begin = run ? 0 : Math.min(...first, until - SHORTEST_S);
@@ -70,14 +71,14 @@ export class Figures {
     for (const [name, chart] of this.charts) {
       if (!byId(`figure-${name}`).checkVisibility()) continue;
       const { of, lines: columns } = chart.about;
-      // the last values hold until now
+      // while the node is connected, its last values hold until now
       const held = run ? [] : swarm[of].slice(-1).map((last) => last.with(0, now));
       const points = [...swarm[of], ...held];
       const lines = Object.entries(columns)
         .map(([line, column], at) => ({ name: line, points, column, kind: `whole-${at}` }))
         .filter((line) => line.name !== "worst tenth" || swarm.has_tenths)
         .filter(({ column }) => points.some((point) => isKnown(point[column])));
-      if (name === "accuracy") setText(chart.meaning, `${chart.about.meaning} ${run?.scored ?? SCORED}`);
+      if (name === "accuracy") setText(chart.meaning, `${chart.about.meaning} ${run?.scored ?? scoredText(swarm.view)}`);
       const rows = name === "presence" ? run.rows : null;
       chart.draw({ lines: [...(this[name]?.() ?? []), ...lines], rows, marks, from, until, now });
     }
@@ -93,7 +94,7 @@ export class Figures {
       lines.push({ name, points, column: 1, kind: `baseline ${name.toLowerCase()}` });
     }
     const id = [pointed, chosen].find((one) => curves.has(one));
-    const name = shortened(this.swarm.nameOf(id), 24);
+    const name = this.swarm.nameOf(id);
     if (id) lines.push({ name, points: curves.get(id), column: 1, kind: "chosen" });
     return lines;
   }

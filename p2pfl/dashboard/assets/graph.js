@@ -4,7 +4,8 @@
 // and departures never reorder them. A crowded ring becomes several concentric ones.
 
 import { byId, el, setAttributes, setItems, setText, svg } from "./dom.js";
-import { isKnown, shortened, write } from "./format.js";
+import { isKnown, write } from "./format.js";
+import { LINE, boxesAround, firstFree, wrapped } from "./labels.js";
 import { LINK_S, STATES, stateOf } from "./swarm.js";
 
 const LIT_MS = 1400; // as in page.css
@@ -13,8 +14,8 @@ const CALM = 60; // edges; beyond, all are fainter
 const SHADES = 8;
 const LAYERS = 16;
 const ENOUGH = 24; // pixels between two nodes
-const NAMED = 60; // beyond so many nodes, few have a name
-const [LETTER, LINE] = [7, 14]; // pixels of a name
+const NAMED = 60; // beyond so many nodes, only this one and the chosen have a name
+const NAME_WIDTH = 150; // pixels; a longer name has several lines
 
 const clamped = (x, low, high) => Math.min(Math.max(x, low), high);
 
@@ -44,6 +45,8 @@ export class Graph {
   constructor(swarm) {
     Object.assign(this, { swarm, at: new Map() });
     this.picture = byId("graph");
+    this.ruler = new OffscreenCanvas(1, 1).getContext("2d");
+    this.ruler.font = `12px ${getComputedStyle(this.picture).fontFamily}`; // as in page.css
     const groups = ["edges", "lit", "nodes"].map((name) => svg("g", { class: name }));
     [this.edges, this.lit, this.nodes] = groups;
     const shades = Array.from({ length: SHADES }, (_, at) => (at + 0.5) / SHADES);
@@ -68,15 +71,35 @@ export class Graph {
       const parts = [svg("circle"), svg("path"), svg("text"), svg("title")];
       return svg("g", { class: "node", "data-node": id }, ...parts);
     };
+    this.labels = this.placeNames(order);
     setItems(this.nodes, order, (id) => id, make, (group, id) => this.drawNode(group, id));
     this.drawEdges();
     this.drawLegend([...nodes.values()].map(stateOf));
   }
 
+  // The box and the lines of each name that has room, by id; this node and the chosen always have.
+  placeNames(order) {
+    const { swarm, size, plan } = this;
+    const widthOf = (text) => this.ruler.measureText(text).width;
+    const first = [swarm.pointed, swarm.chosen, swarm.view.node].filter((id) => this.at.has(id));
+    const taken = plan.places.map(({ x, y }) => ({ x, y, width: 2 * plan.radius, height: 2 * plan.radius }));
+    const labels = new Map();
+    for (const id of new Set([...first, ...(order.length > NAMED ? [] : order)])) {
+      const lines = wrapped(swarm.nameOf(id), Math.min(NAME_WIDTH, 0.4 * size[0]), widthOf);
+      const needed = { width: Math.max(...lines.map(widthOf)), height: LINE * lines.length };
+      const boxes = boxesAround(this.at.get(id), plan.radius, needed, size);
+      const box = firstFree(boxes, taken) ?? (first.includes(id) ? boxes[0] : null);
+      if (!box) continue;
+      taken.push(box);
+      labels.set(id, { box, lines });
+    }
+    return labels;
+  }
+
   drawNode(group, id) {
     const { swarm, plan, share } = this;
     const node = swarm.nodes.get(id);
-    const { x, y, angle } = this.at.get(id);
+    const { x, y } = this.at.get(id);
     const [halo, shape, label, title] = group.children;
     const is_chosen = [swarm.chosen, swarm.pointed].includes(id);
     setAttributes(group, {
@@ -90,15 +113,10 @@ export class Graph {
     const part = clamped(Math.round(((value - this.low) / (1 - this.low)) * 100), 0, 100);
     const mixed = `color-mix(in srgb, var(--high) ${part}%, var(--low))`;
     shape.style.fill = isKnown(value) ? mixed : "";
-    // names where there is room for them
-    const text = shortened(swarm.nameOf(id), 14);
-    const [aside, above] = [Math.sin(angle), Math.cos(angle)];
-    const is_free = plan.free * Math.abs(aside) > LINE || plan.free * Math.abs(above) > LETTER * text.length;
-    setText(label, is_chosen || node.is_self || is_free ? text : "");
-    setAttributes(label, {
-      x: aside * (plan.radius + 8),
-      y: 4 - above * (plan.radius + 12),
-      "text-anchor": Math.abs(aside) < 0.3 ? "middle" : aside > 0 ? "start" : "end",
+    const { box, lines = [] } = this.labels.get(id) ?? {};
+    setItems(label, [...lines.keys()], (at) => at, () => svg("tspan"), (line, at) => {
+      setAttributes(line, { x: (box.x - x).toFixed(1), y: (box.y - y - box.height / 2 + LINE * (at + 0.8)).toFixed(1) });
+      setText(line, lines[at]);
     });
     setText(title, `${swarm.nameOf(id)}: ${stateOf(node)}`);
   }
@@ -122,7 +140,7 @@ export class Graph {
   // The exchanges of the last minute: the older, the fainter; those of a chosen node stand out.
   drawEdges() {
     const { links, pointed, chosen } = this.swarm;
-    const now = this.swarm.now();
+    const now = this.swarm.known_until;
     const focus = this.at.has(pointed) ? pointed : chosen;
     const shades = Array(SHADES + 1).fill("");
     for (const link of links.values()) {

@@ -12,9 +12,14 @@ const MANY = 200;
 const BAD_GATEWAY = 502; // from the proxy of `p2pfl page`
 const UNAVAILABLE = 503;
 const POLLING = "too many pages are open at this node: this one polls every second";
+const MOVED = "If the node has another address now, `p2pfl page` prints it.";
+const UNSERVED = "Run `p2pfl page` again, and open the address that it prints.";
+
+// Whether the page came through that proxy, which answers even if the node does not.
+let is_relayed = false;
 
 // `handlers.view`, `.merge`, `.timeline` and `.report` receive the node's events; `.state` receives
-// the connection state ("live", "gone" or "refused") and its reason.
+// the connection state (a key of `CONNECTION` in connection.js) and its reason.
 export async function follow(handlers) {
   // in a microtask, so that a handler's exception does not look like a connection error
   const on = (kind, ...args) => queueMicrotask(() => handlers[kind]?.(...args));
@@ -39,8 +44,14 @@ async function stream(on) {
   wait();
   try {
     const headers = { Accept: "text/event-stream" };
-    const answer = await fetch("v1/live", { headers, signal: controller.signal });
-    if (!answer.ok) return await refused(answer, on);
+    const { signal } = controller;
+    const answer = await fetch("v1/live", { headers, signal }).catch(() => signal.throwIfAborted());
+    const has_proxy = Boolean(answer?.headers.get("Via")?.includes("p2pfl-page"));
+    // a new proxy on the same port refuses the old one's address
+    if (is_relayed && !has_proxy) return on("state", "unserved", UNSERVED);
+    if (!answer) return on("state", "gone", MOVED);
+    is_relayed = has_proxy;
+    if (!answer.ok) return await refused(answer, signal, on);
     const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
     let text = "";
     for (let { value, done } = await reader.read(); !done; { value, done } = await reader.read()) {
@@ -63,14 +74,14 @@ async function stream(on) {
 function take(view, on, why = "") {
   const is_ours = view.format === 1;
   if (is_ours) on("view", view);
-  on("state", "live", is_ours ? why : "the node speaks another version: reload the page");
+  on("state", ...(is_ours ? ["live", why] : ["outdated", "reload the page"]));
   if (is_ours && (hasEnded(view) || isStopping(view))) return SILENCE_AT_END_S;
   return view.nodes?.length > MANY ? SILENCE_OF_MANY_S : SILENCE_S;
 }
 
-async function refused(answer, on) {
-  const view = answer.status === UNAVAILABLE ? await fetch("v1/view", { cache: "no-store" }) : null;
-  if (view?.ok) take(await view.json(), on, POLLING);
-  else if (answer.status === BAD_GATEWAY) on("state", "gone", "");
-  else on("state", "refused", (await answer.text()).trim() || `it answers ${answer.status}`);
+async function refused(answer, signal, on) {
+  const view = answer.status === UNAVAILABLE ? await fetch("v1/view", { cache: "no-store", signal }) : null;
+  if (view?.ok) return take(await view.json(), on, POLLING);
+  const why = (await answer.text()).trim() || `it answers ${answer.status}`;
+  on("state", answer.status === BAD_GATEWAY ? "gone" : "refused", why);
 }

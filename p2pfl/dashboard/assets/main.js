@@ -1,7 +1,7 @@
 // Entry point: a live stream or a playback updates the swarm, and the page is redrawn at most once
 // per frame. A hidden page is not drawn.
 
-import { byId } from "./dom.js";
+import { byId, keepFocusInSight } from "./dom.js";
 import { Ending } from "./ending.js";
 import { Figures } from "./figures.js";
 import { Graph } from "./graph.js";
@@ -52,6 +52,7 @@ byId("timeline").addEventListener("click", (event) => {
   const happened = event.target.closest("li");
   if (happened) seek(Number(happened.dataset.at));
 });
+keepFocusInSight(byId("nodes-body").closest(".wide"));
 byId("window").addEventListener("change", draw);
 addEventListener("resize", draw);
 protocol.addEventListener("toggle", draw);
@@ -87,7 +88,7 @@ else {
       swarm.setConnected(state === "live");
       panels.connection(state, why);
       // without the node, a link would lead from the last figures to an error
-      byId("views").hidden = !swarm.view?.has_tables || swarm.stopped_at !== null;
+      byId("views").hidden = !swarm.view?.has_tables || !swarm.is_connected;
       draw();
     },
   });

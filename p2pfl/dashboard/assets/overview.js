@@ -1,7 +1,7 @@
 // The top of a live page: what is predicted, how the run stands, who takes part, and the score.
 // In a swarm with tables it adds each site's rows and its score alone, from `/v1/data`.
 
-import { byId, el, named, setAttributes, setFacts, setItems, setSentence, setText } from "./dom.js";
+import { byId, el, named, setAttributes, setFacts, setItems, setSentence, setText, tellOfScrolling } from "./dom.js";
 import { confirmedBy, finalOf } from "./ending.js";
 import { counted, isKnown, ofNodes, shortened, write } from "./format.js";
 import { hasAlarm, isMet, stateOf } from "./swarm.js";
@@ -40,16 +40,18 @@ export class Overview {
   update() {
     const { view, nodes } = this.swarm;
     if (!view.has_tables || this.report?.swarm !== view.swarm) this.report = null;
-    if (view.has_tables && this.swarm.stopped_at === null) this.renewReport();
+    if (view.has_tables && this.swarm.is_connected) this.renewReport();
     byId("open").hidden = view.is_keyed;
     byId("figure-accuracy").hidden = Boolean(view.roster);
     byId("questions").hidden = !view.roster;
     this.members();
     if (view.roster) return this.roster();
-    const is_over = finalOf(view) && this.swarm.stopped_at !== null;
+    const is_over = finalOf(view) && this.swarm.has_stopped;
     const { text, epochs, outlook } = view.progress ?? {};
     const run = epochs && outlook ? `${text}; ${outlook}` : text;
-    setSentence(byId("progress"), is_over ? "" : ofNodes(run || (ACTIVITY[nodes.get(view.node)?.state] ?? ""), view));
+    const standing = ofNodes(run || (ACTIVITY[nodes.get(view.node)?.state] ?? ""), view);
+    const then = this.swarm.is_connected ? "" : `at ${write.clock(view.at)}: `;
+    setSentence(byId("progress"), is_over || !standing ? "" : then + standing);
     this.purpose();
     this.headline();
   }
@@ -130,8 +132,9 @@ export class Overview {
     } else {
       const [, mean] = overall.at(-1) ?? [];
       const own = nodes.get(view.node);
-      if (isKnown(mean)) facts.push(["accuracy", write.ratio(mean), "mean of the nodes, each on its test data"]);
-      else facts.push(["score", own?.test || write.ratio(own?.accuracy), view.privacy ? "a private node shows it in its terminal" : "of this node"]);
+      const ofModel = (where) => [view.scored, where].filter(Boolean).join("; ");
+      if (isKnown(mean)) facts.push(["accuracy", write.ratio(mean), ofModel("mean of the nodes, each on its test data")]);
+      else facts.push(["score", own?.test || write.ratio(own?.accuracy), view.privacy ? "a private node shows it in its terminal" : ofModel("at this node")]);
     }
     if (result && !is_told) {
       const note = [ofNodes(result.score ?? "", view), `model ${result.id}`, write.ago(result.ago_s)];
@@ -152,25 +155,27 @@ export class Overview {
     met.sort((a, b) => here.has(b) - here.has(a) || hasAlarm(b) - hasAlarm(a) || swarm.nameOf(a.node).localeCompare(swarm.nameOf(b.node), "en", { numeric: true }));
     const columns = [
       ["name", "node", (node) => swarm.nameOf(node.node)],
-      ["state", "state", (node) => stateOf(node) + (node.overloaded ? ", overloaded" : "")],
+      ["state", swarm.is_connected ? "state" : "last state", (node) => stateOf(node) + (node.overloaded ? ", overloaded" : "")],
     ];
     if (this.report && !swarm.view.roster) columns.push(["rows", "rows", (node) => write.count(siteOf(node)?.rows)]);
     if (scores.length) {
       for (const key of ["alone", "together"]) columns.push([key, key, (node) => write.ratio(scoreOf(node)?.[key])]);
     } else if (!swarm.view.roster) columns.push(["score", "score", (node) => (isKnown(node.accuracy) ? write.ratio(node.accuracy) : node.test || "–")]);
+    if (!scores.length && met.some(({ scores_earlier }) => scores_earlier)) columns.push(["scored_model", "of model", (node) => node.scored_model || "–"]);
     for (const field of FLEET.flatMap((wanted) => swarm.view.fields.filter(({ key }) => key === wanted))) {
       columns.push([field.key, field.title, (node) => swarm.textOf(node, field) || "–"]);
     }
     columns.push(["id", "id", ({ node }) => node.slice(0, 8)]); // as commands take it
-    setItems(byId("members-head"), columns, ([key]) => key, ([key, head]) => el("th", { scope: "col", "data-key": key }, head));
+    setItems(byId("members-head"), columns, ([key, head]) => key + head, ([key, head]) => el("th", { scope: "col", "data-key": key }, head));
     const make = () => el("tr", {}, ...columns.map(([key]) => el("td", { "data-key": key }, named(""))));
     setItems(byId("members-body"), met.slice(0, MEMBERS), ({ node }) => [node, ...columns.map(([key]) => key)].join(), make, (row, node) => {
       setAttributes(row, { "data-state": stateOf(node), "data-alarm": hasAlarm(node) });
       row.querySelectorAll("bdi").forEach((cell, at) => setText(cell, columns[at][2](node)));
     });
+    tellOfScrolling(byId("members-body").closest(".wide"));
     const notes = [
       met.length > MEMBERS && `And ${write.count(met.length - MEMBERS)} more, listed in the details below.`,
-      scores.length && `${title} of each node's live model, on its held-out rows; 1 is perfect. The ${swarm.stopped_at === null ? "Data view" : "report"} has the intervals.`,
+      scores.length && `${title} of each node's live model, on its held-out rows; 1 is perfect. The ${swarm.has_stopped ? "report" : "Data view"} has the intervals.`,
       columns.some(([key]) => key === "own_accuracy") && "Own is the accuracy of each node's own model, which leans towards its data.",
     ];
     setText(byId("members-note"), notes.filter(Boolean).join(" "));

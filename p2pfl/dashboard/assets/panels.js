@@ -1,15 +1,10 @@
 // Text panels: the header, summary figures, one node's details, and event lists.
 
+import { showConnection } from "./connection.js";
 import { byId, el, named, setFacts, setItems, setText, withCommands } from "./dom.js";
-import { farewell, hasEnded } from "./ending.js";
+import { hasEnded } from "./ending.js";
 import { counted, isKnown, write } from "./format.js";
 import { STATES, isMet, stateOf } from "./swarm.js";
-
-const CONNECTION = {
-  live: "live",
-  gone: "the node is gone: trying again",
-  refused: "the node refuses this page: trying again",
-};
 
 const TITLES = { live: "", ended: "ended: ", partial: "ended in part: ", stopped: "stopped: " };
 
@@ -20,18 +15,13 @@ export class Panels {
 
   // Show the connection state and its reason.
   connection(link, reason) {
-    const [state, title, why] = farewell(this.swarm.view, link === "live") ?? [link, CONNECTION[link], reason];
-    const { dataset } = document.documentElement;
-    if (dataset.state !== state) setText(byId("since"), state === link ? `since ${write.clock(Date.now() / 1000)}` : "");
-    dataset.state = state;
-    setText(byId("state"), title);
-    setText(byId("why"), why);
+    showConnection(this.swarm.view, link, reason);
     if (this.swarm.view) this.title(); // also in a hidden tab, which is not drawn
   }
 
   title() {
     const { view, there } = this.swarm;
-    const mark = TITLES[document.documentElement.dataset.state] ?? "× gone: ";
+    const mark = TITLES[document.documentElement.dataset.state] ?? "× not live: ";
     document.title = `${mark}${view.name} · ${counted(there.length, "node")} · p2pfl`;
   }
 
@@ -86,7 +76,7 @@ export class Panels {
     setFacts(byId("glance"), [
       ["nodes", write.count(up + ended), run ? ofAll : [...lonely, ...besides].join(", ")],
       ...(run?.epochs ? [[`epoch${when}`, view.epoch]] : []),
-      [run ? `accuracy${when}` : "mean accuracy", write.ratio(mean)],
+      [run ? `accuracy${when}` : "mean accuracy", write.ratio(mean), isKnown(mean) ? view.scored : ""],
       ...(this.swarm.has_tenths ? [[`worst tenth${when}`, write.ratio(worst)]] : []),
       [`consensus distance${when}`, write.number(distance)],
       ["traffic", write.rate(received + sent), run ? "sent per node, mean so far" : "of this node"],

@@ -79,8 +79,8 @@ export function appended(old, fresh = []) {
 export class Swarm {
   constructor() {
     // `run`: set only in a playback; `chosen` and `pointed`: ids of nodes;
-    // `stopped_at`: the time of the last view of a node that has said why it goes
-    Object.assign(this, { view: null, run: null, chosen: null, pointed: null, skew_s: 0, stopped_at: null });
+    // `has_stopped`: the node is not connected, and has said why
+    Object.assign(this, { view: null, run: null, chosen: null, pointed: null, skew_s: 0, is_connected: true, has_stopped: false });
     this.forget();
   }
 
@@ -90,12 +90,17 @@ export class Swarm {
   }
 
   now() {
-    return this.run ? this.view.at : (this.stopped_at ?? this.skew_s + performance.now() / 1000);
+    return this.run ? this.view.at : this.skew_s + performance.now() / 1000;
   }
 
-  // The clock stands still once the node has stopped, or its curves would shrink to a point.
+  // The time up to which the page knows the swarm; charts end there.
+  get known_until() {
+    return this.is_connected ? this.now() : this.view.at;
+  }
+
   setConnected(is_connected) {
-    this.stopped_at = !is_connected && farewell(this.view, false) ? this.view.at : null;
+    this.is_connected = is_connected;
+    this.has_stopped = !is_connected && Boolean(farewell(this.view, false));
   }
 
   // Of a handful of nodes, the worst tenth is merely the worst one. A run may have expected a value.

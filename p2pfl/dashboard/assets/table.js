@@ -1,10 +1,12 @@
 // The table of all nodes: a column for each field of the view, sortable by every one.
 
-import { byId, el, named, setAttributes, setItems, setText } from "./dom.js";
+import { byId, el, named, setAttributes, setItems, setText, tellOfScrolling } from "./dom.js";
 import { write } from "./format.js";
 import { STATES, hasAlarm, isMet, stateOf } from "./swarm.js";
 
-const FIRST = matchMedia("(max-width: 40rem)").matches ? 10 : 25;
+const NARROW = matchMedia("(max-width: 40rem)");
+const FIRST = NARROW.matches ? 10 : 25;
+const ON_A_PHONE = ["name", "state", "accuracy", "test_loss", "scored_model"]; // these come first there
 const LAST = "remarks"; // the last column; later fields appear only in a node's details
 
 export class Table {
@@ -28,6 +30,7 @@ export class Table {
     const { swarm } = this;
     const { fields, unlisted } = swarm.view;
     const columns = fields.slice(0, fields.findIndex(({ key }) => key === LAST) + 1 || undefined);
+    if (NARROW.matches) columns.sort((a, b) => ON_A_PHONE.includes(b.key) - ON_A_PHONE.includes(a.key));
     const makeHead = (field) => {
       const button = el("button", { type: "button", title: field.meaning }, field.title);
       button.addEventListener("click", () => this.sort(field));
@@ -57,6 +60,7 @@ export class Table {
       setAttributes(row.querySelector("button"), { "aria-pressed": is_chosen });
       row.querySelectorAll("bdi").forEach((cell, at) => setText(cell, swarm.textOf(node, columns[at])));
     });
+    tellOfScrolling(byId("nodes-body").closest(".wide"));
     setText(byId("found"), wanted ? `${found.length} of ${swarm.nodes.size}` : "");
     byId("more").hidden = found.length <= FIRST;
     setText(byId("more"), this.is_whole ? `Show the first ${FIRST}` : `Show all ${found.length}`);

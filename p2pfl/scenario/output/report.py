@@ -61,8 +61,8 @@ _REFERENCES = {
     "alone_accuracy": "to compare with: each node by itself",
 }
 _MODULES = (
-    "dom format ending swarm chart figures graph table panels overview scores live playback theme "
-    "main"
+    "dom format ending connection swarm chart figures labels graph table panels overview scores "
+    "live playback theme main"
 )
 """The script's modules in dependency order; they are concatenated, so names must not clash."""
 
