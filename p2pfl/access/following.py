@@ -33,7 +33,7 @@ class KeyFollower:
     def __init__(self, credentials: Credentials, state_dir: Path | None = None) -> None:
         self.credentials = credentials
         self._state_dir = state_dir or Path("any")
-        self._ring = credentials.swarm_key and Ring.of(credentials.swarm_key)
+        self._ring = Ring.of(credentials.swarm_key) if credentials.swarm_key else None
         self._read_at = -math.inf
 
     async def renew(self, swarm: str) -> None:

@@ -162,6 +162,19 @@ def test_a_run_with_members_ends_at_once_and_says_who_was_retired():
 
 
 @pytest.mark.slow
+def test_a_run_with_members_ends_at_once_without_one_that_is_locked_out():
+    async def story(world, a, b, c, d):
+        await seal(a)
+        sealer, lost = b.node.sealer, c.node.id
+        await world.stop(c)
+        lock_out(lost, a, b)
+        await asyncio.sleep(10)
+        return sealer.final
+
+    assert play(story, stop={"members": 3}).shortfall == "c did not sign it"
+
+
+@pytest.mark.slow
 def test_a_robust_member_keeps_no_other_from_retiring_and_is_named():
     async def story(world, a, b, c, d):
         b.node.rpc.announced &= ~Capability.RETIREMENTS.value
