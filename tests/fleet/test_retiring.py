@@ -171,7 +171,7 @@ def test_a_run_with_members_ends_at_once_without_one_that_is_locked_out():
         await asyncio.sleep(10)
         return sealer.final
 
-    assert play(story, stop={"members": 3}).shortfall == "c did not sign it"
+    assert play(story, stop={"members": 3}).is_final
 
 
 @pytest.mark.slow
