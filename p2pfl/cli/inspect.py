@@ -319,7 +319,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     yield (
         f"node       {status['name']} ({status['node'][:8]}), swarm '{status['swarm']}', p2pfl "
         f"{status['version']}, up {status['uptime_s']:.0f} s, "
-        f"incarnation {status['incarnation']}"
+        f"start {status['incarnation']}"
     )
     if run := run_line(status):
         yield f"run        {run}"
@@ -330,7 +330,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         yield f"privacy    {status['privacy']['text']}"
     yield f"trust      {access}; fault model {status['fault_model']}"
     yield (
-        f"model      {status['parameters']:,} weights, layout {status['layout']}, "
+        f"model      {status['parameters']:,} weights, structure {status['layout']}, "
         f"age {status['age']}"
     )
     if status["state"] == "no data":
@@ -346,7 +346,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
         own = share_text(status)
         yield f"weighting  {status['weighting']['text']}{own and f'; this node has {own}'}"
     yield (
-        f"exchanges  initiated {_counts(initiated)}; answered {_counts(answered)}; "
+        f"exchanges  initiated {_outcomes(initiated)}; answered {_outcomes(answered)}; "
         f"staleness {status['staleness_cycles']:.2f} cycles"
     )
     yield f"traffic    {size_text(status['bytes_in'])} in, {size_text(status['bytes_out'])} out"
@@ -394,6 +394,10 @@ def _training_lines(status: Mapping[str, Any]) -> Iterator[str]:
                 for one in (status, *others)
             ]
         )
+
+
+def _outcomes(counts: Mapping[str, int]) -> str:
+    return _counts({"mixed" if name == "flow" else name: count for name, count in counts.items()})
 
 
 def _counts(counts: Mapping[str, int]) -> str:

@@ -596,6 +596,6 @@ def _verify(file: Path) -> dict[str, Any]:
         "incarnation": first.incarnation,
         "seq": first.seq,
         "text": f"{group_digits(first.node)} signed, in swarm '{printable(case.swarm)}', "
-        f"for exchange {first.seq} of incarnation {first.incarnation}:\n{''.join(models)}"
+        f"for exchange {first.seq} of its start {first.incarnation}:\n{''.join(models)}"
         f"  verified: {printable(str(file))}",
     }

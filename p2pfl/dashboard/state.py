@@ -213,7 +213,7 @@ class DashboardState:
             case Started():
                 self._node, self._started = event.node, self._wall()
                 how = f"resumed at age {event.age}" if event.resumed else "new model"
-                self._add_entry("started", event.node, f"incarnation {event.incarnation}, {how}")
+                self._add_entry("started", event.node, f"start {event.incarnation}, {how}")
             case Stopped():
                 self._add_entry("left", self._node, f"this node stopped: {event.reason}")
 

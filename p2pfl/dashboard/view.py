@@ -110,7 +110,7 @@ FIELDS = (
     Field("told_ago_s", "updated", "age of these figures", "ago", ""),
     Field("remarks", "remarks", "alerts, overload, refusals, faults and throttling", "text"),
     Field("serves", "serves", "the model with which it predicts", "text"),
-    Field("incarnation", "incarnation", "how often it was started", "count", ""),
+    Field("incarnation", "starts", "how often it was started", "count", ""),
     Field("address", "address", "network address", "text"),
     Field("node", "id", "node id", "text"),
 )

@@ -56,7 +56,7 @@ _REFUSED_BY_PEER: Mapping[str, str] = {
     Reason.SWARM: "it is in another swarm",
     Reason.LAYOUT: "it trains another model",
     Reason.VERSION: "it speaks another version of the protocol",
-    Reason.INCARNATION: "it knows of a later incarnation of this node",
+    Reason.INCARNATION: "it knows of a later start of this node",
     Reason.STALE_SEQ: "the exchange was finished already",
     Reason.RECIPIENT: "another node has its address now",
     Reason.PROOF: "this node's signature is missing or wrong",

@@ -37,7 +37,7 @@ class NoData(Learner):
 
     def __init__(self, layout: Layout) -> None:
         self.layout = layout
-        model = f"{layout.size:,} weights, layout {layout.digest}"
+        model = f"{layout.size:,} weights, structure {layout.digest}"
         if layout.digest == NO_MODEL:
             model = "none yet; it takes that of the first node to call"
         self.summary = f"{model}; this member mixes and keeps it, and never trains"

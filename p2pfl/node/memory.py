@@ -63,7 +63,7 @@ def holdings(config: DeviceConfig, learner: Learner, *, has_files: bool) -> Iter
         yield MemoryItem("the weights that train, and their delta", 2, "always")
         yield MemoryItem("the latest updates", 0.5, "from the first update")
         return
-    yield MemoryItem("the swarm's mean", 1, "from the first flow")
+    yield MemoryItem("the swarm's mean", 1, "from the first mix")
     if is_robust and config.robust.rule != "clip":
         yield MemoryItem("peers' models, and their stack", 2 * config.robust.window - 1, "a cycle")
     if learner.has_data:
@@ -84,13 +84,13 @@ def _of_training(config: DeviceConfig, learner: Learner) -> Iterator[MemoryItem]
     if is_in_place or (learner.is_lean and not learner.is_loop):
         yield MemoryItem("the base, from which steps start", 1, "always")
         yield MemoryItem(
-            "flows that it has taken in", learns * width, "until the update", _NO_MOMENTUM
+            "what peers have mixed in", learns * width, "until the update", _NO_MOMENTUM
         )
     else:
         yield MemoryItem("the start of the steps", 1, "always")
         yield MemoryItem("the base", learns, "from the first mix", _NO_MOMENTUM)
     if learner.is_loop:  # without it, the estimate is 8 % too low in benchmarks/memory.py
-        yield MemoryItem("freed blocks that the allocator keeps", 0.5, "from the first flow")
+        yield MemoryItem("freed blocks that the allocator keeps", 0.5, "from the first mix")
     if config.momentum:
         yield MemoryItem("momentum", width, "from the first mix", _NO_MOMENTUM)
     if config.corrects_drift:

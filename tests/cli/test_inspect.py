@@ -69,12 +69,12 @@ STATUS: dict[str, Any] = {
 
 def test_a_status_is_printed_in_aligned_lines() -> None:
     assert format_status(STATUS).splitlines() == [
-        "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, incarnation 2",
+        "node       laptop (aaaaaaaa), swarm 'kitchen', p2pfl 0.2.0, up 61 s, start 2",
         "id         aaaa aaaa aaaa aaaa aaaa aaaa aaaa aaaa",
         "trust      only members, over TLS; fault model byzantine",
-        "model      1,234,567 weights, layout 9a8b7c6d5e4f3a2b, age 4321",
+        "model      1,234,567 weights, structure 9a8b7c6d5e4f3a2b, age 4321",
         "training   training: accuracy 0.951, loss 0.9877, cycle 99 (20 steps, 0.12 s)",
-        "exchanges  initiated 10 flow, 1 busy; answered none; staleness 0.26 cycles",
+        "exchanges  initiated 10 mixed, 1 busy; answered none; staleness 0.26 cycles",
         "traffic    12.3 MB in, 999 B out",
         "warning    no other node is in swarm 'kitchen'",
         "",

@@ -96,7 +96,7 @@ def test_the_timeline_shows_every_membership_change() -> None:
         Stopped(9.0, "2 cycles are done"),
     )
     assert dashboard.timeline == [
-        ("started", ANNA, "incarnation 3, resumed at age 120"),
+        ("started", ANNA, "start 3, resumed at age 120"),
         ("joined", BORIS, "first contact"),
         ("suspect", BORIS, "it does not answer"),
         ("back", BORIS, "it replies again"),

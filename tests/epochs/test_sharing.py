@@ -152,7 +152,7 @@ def test_a_sleep_beyond_the_wait_is_named_in_time_and_makes_the_run_partial(loop
     assert "at_least=0.5" in caplog.text
     for error in a.partial, b.partial:
         assert re.search(r"the result is partial, as b took no step from \d+% to [89]\d%", error)
-        assert f"Steps: a {len(a.seen)} of 200; b " in error
+        assert f"Steps: a {len(a.seen)} (planned 200); b " in error
 
 
 def test_with_at_least_the_schedule_waits_for_a_sleeper(loops):

@@ -214,7 +214,7 @@ async def test_the_doctor_diagnoses_each_unusable_peer() -> None:
     assert "does not answer in time" in found["1"][0]
     assert f"[{lan.address6(2)}]:4001 refuses the connection" in found["2"][0]
     assert "is of another swarm, 'kitchen'" in found["3"][0]
-    assert "other model (layout 3f3f3f3f instead of" in found["4"][0]
+    assert "other model (structure 3f3f3f3f instead of" in found["4"][0]
     assert "'client isolation'" in lines[lines.index(found["1"][0]) + 1]
     assert "sudo ufw allow 4001/tcp" in lines[lines.index(found["2"][0]) + 1]
 

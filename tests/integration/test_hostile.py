@@ -232,7 +232,7 @@ async def test_a_packet_that_does_not_fit_is_refused_with_the_reason(nodes: Node
         # who speaks as the victim may be a copy of it, which is for a person to mend
         assert counted(victim, victim.id) == {}
         assert any("its state was copied" in warning for warning in now["warnings"])
-        assert now["incompatible"][stranger.address].startswith("other model (layout ffff")
+        assert now["incompatible"][stranger.address].startswith("other model (structure ffff")
 
 
 async def test_a_replayed_packet_takes_effect_once(nodes: Nodes) -> None:

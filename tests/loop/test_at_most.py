@@ -106,7 +106,9 @@ def test_it_holds_across_a_crash_even_if_the_restart_forgets_it(members, batches
 
     status, *others = (status for _, status in loops.play(both))
     for one in (status, *others) if others else ():
-        kept, lost = re.search(r"a (\d+) of 40, and (\d+) lost", one["progress"]["work"]).groups()
+        kept, lost = re.search(
+            r"a (\d+) \(planned 40\), and (\d+) lost", one["progress"]["work"]
+        ).groups()
         assert int(kept) + int(lost) == 40
     assert len(seen) == 40
     assert not status["progress"]["is_partial"]

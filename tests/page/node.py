@@ -63,7 +63,7 @@ def view(count: int = 6, **changes: Any) -> dict[str, Any]:
         "links": [{"a": a, "b": b, "ago_s": 9.0} for a, b in pairwise(ids)],
         "staleness": {"edges": EDGES, "counts": [7, 12, 3, 1]},
         "merges": [merge(node, ago_s=5.0) for node in ids[1:2]],
-        "timeline": [happened("started", ids[0], "incarnation 1", 120.0)],
+        "timeline": [happened("started", ids[0], "start 1", 120.0)],
         "curves": {
             "nodes": {
                 node: [(at, y - place / 1e3, 0.1) for at, y in curve]

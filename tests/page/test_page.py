@@ -42,7 +42,7 @@ def test_the_page_opens_on_the_run_and_has_the_protocol_one_click_away(browser: 
             "n3",
         ):
             assert shown in text
-        assert not re.search("incarnation|staleness|consensus|own steps", text, re.I)
+        assert not re.search(r"start \d|staleness|consensus|own steps", text, re.I)
         result = {"id": "3fa91c0b22de", "sites": ["n1", EVIL], "score": "AUC 0.91", "ago_s": 4.0}
         text = "training at 2 sites; `p2pfl finish` ends it, not `<b>site-1</b>`"
         run = {"state": "training", "text": text, "members": 3, "result": result}
@@ -195,8 +195,8 @@ def test_the_page_survives_a_restart_of_its_node_with_all_it_knew(browser: Any) 
         node.view |= {**again, "curves": {"nodes": {}, "overall": [[NOW + 9, 0.5, 0.4, 3]]}}
         node.start()
         page.clock.fast_forward(1000)
-        wait(page, "facts", "incarnation 2")
-        assert "incarnation 1" in page.text_content("#timeline")
+        wait(page, "facts", "start 2")
+        assert "start 1" in page.text_content("#timeline")
         # the curve goes back to before the restart
         wait(page, "figure-accuracy", "mean 0.500")
         page.press("#figure-accuracy input", "Home")

@@ -128,7 +128,7 @@ async def test_a_proxied_page_survives_a_restart_of_its_node(browser: Any) -> No
                 await seen.shows("state", "the node has stopped")
                 async with live_node("anna", swarm_key=KEY, port=port, incarnation=2):
                     await seen.shows("state", "live")
-                    await seen.shows("facts", "incarnation 2")
+                    await seen.shows("facts", "start 2")
         await seen.shows("state", "the node has stopped")
         assert [text for text in seen.errors if REFUSED not in text] == []
         assert await context.cookies() == []

@@ -604,7 +604,8 @@ def mismatch(
     if their_swarm is not None and their_swarm != swarm:
         return Refused(Reason.SWARM, f"other swarm '{their_swarm}' instead of '{swarm}'")
     if their_layout is not None and their_layout != layout:
-        return Refused(Reason.LAYOUT, f"other model (layout {their_layout} instead of {layout})")
+        text = f"other model (structure {their_layout} instead of {layout})"
+        return Refused(Reason.LAYOUT, text)
     return None
 
 

@@ -51,7 +51,7 @@ export class Panels {
       view.weighting?.text,
       !view.roster && `${write.count(view.parameters)} parameters`,
       `up ${write.seconds(view.uptime_s)}`,
-      `incarnation ${view.incarnation}`,
+      `start ${view.incarnation}`,
       `p2pfl ${view.version}`,
     ];
     setText(byId("facts"), facts.filter(Boolean).join(" · "));

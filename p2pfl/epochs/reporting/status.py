@@ -149,7 +149,9 @@ class RunStatus:
         done = [_steps_text(one, last, self._kept(one)) for one in members[:_NAMED_MAX]]
         done += [f"{len(members) - _NAMED_MAX} more"] * (len(members) > _NAMED_MAX)
         cost = limit_text(self._limit, self._node.transport.traffic.bytes_out)
-        return f"Steps: {'; '.join(done)}. This member {cost}"
+        is_uneven = any(one.batches > one.plan for one in members)
+        why = " Faster members take over steps from slower ones." if is_uneven else ""
+        return f"Steps: {'; '.join(done)}.{why} This member {cost}"
 
     def _kept(self, work: Work) -> int:
         """A member's steps that are in the model; under a quota, the progress counts lost ones."""
@@ -226,7 +228,7 @@ class RunStatus:
 
 
 def _steps_text(work: Work, progress: int, kept: int) -> str:
-    text = f"{work.seat.name} {kept:,} of {work.plan:,}"
+    text = f"{work.seat.name} {kept:,} (planned {work.plan:,})"
     if kept < work.batches:
         text += f", and {work.batches - kept:,} lost"
     elif work.batches >= work.seat.most > 0:

@@ -321,8 +321,8 @@ class Invitation:
         """
         if self.layout not in (layout.digest, NO_MODEL):
             raise ConfigError(
-                f"swarm '{self.swarm}' trains another model, of {self.values:,} values (layout "
-                f"{self.layout}), than this task, of {layout.size:,} values (layout "
+                f"swarm '{self.swarm}' trains another model, of {self.values:,} values "
+                f"(structure {self.layout}), than this task, of {layout.size:,} values (structure "
                 f"{layout.digest}); give the task file of whoever invited you"
             )
 

@@ -144,5 +144,5 @@ def incompatibility(
             return f"a swarm with {'another' if is_keyed(swarm) else 'a'} key ({peer.swarm})"
         return f"other swarm '{peer.swarm}'"
     if layout and peer.layout and peer.layout != layout:
-        return f"other model (layout {peer.layout[:8]} instead of {layout[:8]})"
+        return f"other model (structure {peer.layout[:8]} instead of {layout[:8]})"
     return None

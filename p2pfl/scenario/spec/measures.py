@@ -129,7 +129,7 @@ class Expect(Table):
     messages_per_cycle: Bound | None = _figure("requests and replies sent")
     pending: Bound | None = _figure("most exchanges a node left unresolved at the end")
     mass_drift: Bound | None = _figure(
-        "averaging: ‖Σx - Σx⁰‖/n over all nodes, flows under way accounted for"
+        "averaging: ‖Σx - Σx⁰‖/n over all nodes, exchanges under way accounted for"
     )
     recovery_s: Bound | None = _figure(
         "longest time from a fault's end until accuracy was what it had been"

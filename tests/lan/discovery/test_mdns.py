@@ -99,7 +99,7 @@ def test_a_record_of_another_version_may_have_other_fields() -> None:
         (SEEN, None, None, None, None),
         (PeerAnnouncement(("a:1",)), "kitchen", LAYOUT, "1", None),
         (SEEN, "garage", "3f" * 8, "1", "other swarm 'kitchen'"),
-        (SEEN, "kitchen", "3f" * 8, "1", "other model (layout 9a8b7c6d instead of 3f3f3f3f)"),
+        (SEEN, "kitchen", "3f" * 8, "1", "other model (structure 9a8b7c6d instead of 3f3f3f3f)"),
         (SEEN, "garage", "3f" * 8, "2", "other protocol version 1 (this is 2)"),
     ],
 )

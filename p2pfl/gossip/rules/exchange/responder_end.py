@@ -57,7 +57,7 @@ class ResponderEnd(End):
         """Record a packet's ack floor; return a refusal if its incarnation is outdated."""
         if self.reply_cache.acknowledged(peer, incarnation, floor):
             return None
-        return Refused(Reason.INCARNATION, f"incarnation {incarnation} is outdated")
+        return Refused(Reason.INCARNATION, f"start {incarnation} is not its latest")
 
     def misfit(self, payload: Encoded) -> Refused | None:
         """Return a refusal if a request's payload is not this model or a part of it."""

@@ -190,7 +190,7 @@ def change(earlier: Split, split: Split, table: Table) -> str:
     if name_key(earlier.group or "") != name_key(split.group or ""):
         cause = "the groups have changed"
     elif earlier.layout and not split.layout.startswith(earlier.layout):
-        cause = "the layout has changed"
+        cause = "the --layout of its folders has changed"
     elif split.group is not None:
         cause = "" if split.groups(table) else f"the column {quoted(split.group)} is gone"
     elif earlier.columns not in (0, split.columns):
