@@ -204,6 +204,7 @@ async def assemble(
             queued_s=system.queued_s,
             cpu_clock=time.thread_time,
         )
+        node.code = ready.code
         disk.saved = None  # or its arrays would live as long as the node
         stack.callback(_remember_data, node, role, path, node.state.own_steps)
         if ready.study:  # a study's relay has only the invitation

@@ -6,6 +6,7 @@ import logging
 import math
 import os
 import secrets
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -30,7 +31,7 @@ from p2pfl.lan.credentials.invitation import Access, Invitation
 from p2pfl.lan.discovery import advertising
 from p2pfl.lan.interfaces import survey
 from p2pfl.learning.task import Task, build_learner, find_task, with_hyperparameters
-from p2pfl.learning.task.task_loader import task_in_memory
+from p2pfl.learning.task.task_loader import task_file, task_in_memory
 from p2pfl.learning.user_code import unreceived
 from p2pfl.machine import device
 from p2pfl.node import check_config
@@ -74,6 +75,7 @@ class Prepared:
         study: the text that the node's own invitation passes on; empty without a study.
         choose_start: returns what the node starts from in place of its checkpoint.
         discovery: makes what finds the peers in place of mDNS, from the node's own announcement.
+        code: the `code_digest` of the task file or script, as it was at the start; else empty.
         replaces_model: another model in the state directory is set aside, and not refused.
     """
 
@@ -89,6 +91,7 @@ class Prepared:
     budget: BudgetFile | None = None
     study: str = ""
     choose_start: Callable[[Checkpoint | None, KeptModels], Checkpoint | None] | None = None
+    code: str = ""
     replaces_model: bool = False
     discovery: Callable[[PeerAnnouncement], Discovery] | None = None
 
@@ -153,6 +156,7 @@ def prepare(
     check_options(config)
     _check_study(config)
     seed = secrets.randbits(63) if config.seed is None else config.seed
+    code = _code(config, in_memory, is_loop=make_learner is not None)
     if config.roster is None:
         load = partial(
             _from_task, in_memory=in_memory, allow_code=allow_code, is_embedded=is_embedded
@@ -217,7 +221,22 @@ def prepare(
         chosen=chosen,
         budget=budget,
         study=invitation.study if invitation else "",
+        code=code,
     )
+
+
+def _code(config: DeviceConfig, in_memory: object, *, is_loop: bool) -> str:
+    """Return the digest of the user's program; tables, built-in tasks and notebooks have none."""
+    if is_loop or in_memory is not None:
+        script = getattr(sys.modules.get("__main__"), "__file__", None)
+        file = getattr(in_memory, "__file__", script)
+    else:
+        file = None if config.no_data else task_file(config.task)
+    if not str(file).endswith(".py"):
+        return ""
+    from p2pfl.learning.task.code_digest import code_digest
+
+    return code_digest(Path(str(file)).absolute())
 
 
 def _invitation(

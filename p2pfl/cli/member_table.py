@@ -43,6 +43,7 @@ def _row(node: Mapping[str, Any], status: Mapping[str, Any]) -> dict[str, str]:
         "member": f"{(node['name'] or '?')[:_NAME_MAX]} ({node['node'][:8]})",
         "status": _standing(node),
         "release": format_value(node["version"], "text"),
+        "code": format_value(node["code"], "text"),
         "heard": "this node" if node["is_self"] else heard,
         "alarm": format_value(node["alarm"], "text"),
         "accuracy": format_value(node["accuracy"], "ratio"),

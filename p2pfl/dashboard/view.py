@@ -81,6 +81,7 @@ FIELDS = (
     Field("name", "node", "display name", "text"),
     Field("state", "state", "current activity or membership status", "text"),
     Field("version", "release", "the release of p2pfl that it runs", "text"),
+    Field("code", "code", "digest of its task or script, with the files that it imports", "text"),
     Field("heard_ago_s", "heard", "when this node last heard of it", "ago", ""),
     Field("alarm", "alarm", "whether its score has fallen, or is at chance", "text"),
     Field("reach", "reach", "how it is reached, if not both ways", "text"),
@@ -119,6 +120,7 @@ FIELDS = (
 OPTIONAL = frozenset(
     {
         "version",
+        "code",
         "alarm",
         "reach",
         "test_loss",

@@ -1,11 +1,12 @@
-"""What an operator at any member must know of another: a clone, or a certificate that expires.
+"""What an operator at any member must know of another: a clone, an expiry, or other code.
 
-The device itself only says so in its log, which nobody reads on a box without a screen. Both
+The device itself only says so in its log, which nobody reads on a box without a screen. All
 travel in the gossiped status, so they are untrusted, and decide nothing.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
 from itertools import islice
@@ -34,6 +35,8 @@ def by_node(node: Components) -> dict[str, list[str]]:
     found = {peer: ["id in use twice"] for peer in _copies(node)}
     for peer, until in _expiring(node).items():
         found.setdefault(peer, []).append(f"certificate {_expiry(node, until)}")
+    for peer in _with_other_code(node):
+        found.setdefault(peer, []).append("other code")
     return found
 
 
@@ -58,6 +61,23 @@ def _reports(node: Components) -> dict[str, Mapping[str, Value]]:
     return {one.status.node: one.values for one in entries}
 
 
+def _with_other_code(node: Components) -> list[str]:
+    """Return the members whose code is not the commonest; of two as common, this node's counts."""
+    told = {peer: values.get("code") for peer, values in _reports(node).items()}
+    codes = {
+        peer: code
+        for peer, code in ({node.id: node.code} | told).items()
+        if code and isinstance(code, str) and not _is_former(node, peer)
+    }
+    usual = dict(Counter(codes.values()).most_common(1))
+    return [peer for peer, code in codes.items() if code not in usual]
+
+
+def _is_former(node: Components, peer: str) -> bool:
+    record = node.member_record
+    return record.is_excluded(peer) or (peer in record.known and record.known[peer].is_given_up)
+
+
 def _copies(node: Components) -> dict[str, str]:
     """Return the address of each copy that this node or a present member refuses, by id."""
     found: dict[str, str] = {}
@@ -75,13 +95,10 @@ def _expiring(node: Components) -> dict[str, int]:
     """Return by id when certificates end that are due, also those of the awaited absent."""
     if (own := node.trust.certificate) is None:
         return {}
-    record = node.member_record
     told = {
         peer: values.get("certificate_until")
         for peer, values in _reports(node).items()
-        if not (
-            record.is_excluded(peer) or (peer in record.known and record.known[peer].is_given_up)
-        )
+        if not _is_former(node, peer)
     }
     return {
         peer: until

@@ -54,6 +54,7 @@ class Components(Protocol):
     transport: Transport
     scratch: Scratch
     keeps_models: bool
+    code: str
     memory_estimate_bytes: int | None
     state: GossipState
     members: Membership

@@ -130,6 +130,7 @@ class Node:
         lockstep: the node's side of a lockstep's rounds; None in gossip.
         convert, expects_new_model: are set if a follower changes its model; see `model_change.py`.
         is_restoring: a restore is yet to be answered, so no follower replaces the node.
+        code: the digest of the user's program that it runs; empty if there is none.
 
     Args:
         node_id: the node's identity, in hex digits; names are only labels.
@@ -180,6 +181,7 @@ class Node:
     convert: Callable[[StoredModel], Checkpoint | None] | None = None
     expects_new_model: Callable[[], bool] | None = None
     is_restoring = False
+    code = ""
 
     def __init__(
         self,

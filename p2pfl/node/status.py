@@ -128,6 +128,7 @@ FIELDS: Mapping[str, Callable[[Components], Value]] = {
     "name": lambda node: node.config.name,
     "state": state_of,
     "version": lambda node: p2pfl.__version__,
+    "code": lambda node: node.code or None,
     "alarm": _alarm,
     "age": lambda node: steps_of(node.state.age),
     "own_steps": lambda node: node.state.own_steps,

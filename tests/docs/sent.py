@@ -91,7 +91,7 @@ CLAIMS = [
         Packet: is_metered rate_limit
         extension: weighting
         fact: began fault_model signed statistics study task version weighting
-        status: plan_left topology version
+        status: code plan_left topology version
         """,
     ),
     claim(
