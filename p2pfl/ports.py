@@ -271,6 +271,8 @@ class Learner(Protocol):
         is_plain_sgd: its steps are known to have no momentum of their own.
         headroom: how many times the rate of its latest steps fits under the ceiling of its
             optimizer (`gossip/rules/update/ceiling.py`); infinite if that has none.
+        base_rate: the learning rate that it was given, before any schedule; 0 unless it heeds
+            `scale_rate`.
         optimizer_name: its class in torch; members compare their rates only if it is the same.
         has_private: the model has values of its own, so equal weights give unequal models.
         cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
@@ -315,6 +317,7 @@ class Learner(Protocol):
     is_game: bool = False
     is_plain_sgd: bool = False
     headroom: float = math.inf
+    base_rate: float = 0.0
     optimizer_name: str = ""
     has_private: bool = False
     cues: Cues | None = None
@@ -374,6 +377,10 @@ class Learner(Protocol):
 
     def keep_classes(self, teacher: Teacher | None) -> None:
         """Follow this teacher from the next step on; it is called in the event loop."""
+        return
+
+    def scale_rate(self, factor: float) -> None:
+        """Take further steps at so many times their usual rate; never called while a step runs."""
         return
 
     def frozen(self) -> State:

@@ -340,6 +340,8 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
             f"training   {status['state']}: {accuracy}{loss}, cycle {status['cycles']} "
             f"({status['cycle_steps']} steps, {status['cycle_s']:.2f} s)"
         )
+    if status.get("swarm_rate"):
+        yield f"rate       {status['swarm_rate']['text'].removeprefix('is ')}"
     if (factor := status.get("momentum_factor") or 1) > 1:
         yield f"momentum   lengthens the steps up to {factor:.3g} times (train.momentum)"
     if status.get("weighting") and status["members"]:

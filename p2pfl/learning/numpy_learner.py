@@ -13,7 +13,7 @@ import copy
 import math
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
@@ -307,6 +307,7 @@ class NumpyLearner(Learner):
         self._task, self._model, self._swarm_seed = parts.task, parts.model, parts.swarm_seed
         self.layout = Layout(self._model.layout.entries, parts.facts)
         self._rng = np.random.default_rng(seed)
+        self.base_rate = self._task.rate
         if mechanism is None:  # a private cycle is one step
             self.cues = Cues(self.layout.size, time.thread_time)
         if parts.task.is_embedded:
@@ -341,6 +342,11 @@ class NumpyLearner(Learner):
     def keep_classes(self, teacher: Teacher | None) -> None:
         """Follow this teacher from the next step on."""
         self._teacher = teacher
+
+    def scale_rate(self, factor: float) -> None:
+        """Take further steps at so many times the task's rate."""
+        if (rate := factor * self.base_rate) != self._task.rate:
+            self._task = replace(self._task, learning_rate=rate)
 
     def use_test(self, test: Data) -> None:
         """Evaluate on these data from now on; raises as `use`."""

@@ -45,6 +45,7 @@ class GossipMode:
             node.state.staleness.time.restore(*resumed.node_state.training_time)
         self.trainer = Trainer(
             **mode_parts.trainer_arguments(node, inputs),
+            before_cycle=node.decisions.rate.follow,
             before_update=self._before_update,
             is_halted=self._is_halted,
             # a loop waits in its own thread, so that it can always hand its steps over
@@ -60,6 +61,7 @@ class GossipMode:
         if absences is not None:
             node.rpc.riders += [node.decisions, absences]
             self.capabilities |= node.decisions.capabilities
+            node.decisions.rate.announce_saved()
 
     @property
     def update_rule(self) -> list[str]:
@@ -106,7 +108,8 @@ class GossipMode:
         )
         state = self._node.state
         time = state.staleness.time.saved(state.age, self._node.clock())
-        provenance = provenance.with_node_state(training_time=time)
+        rate = self._node.decisions.rate.decision
+        provenance = provenance.with_node_state(training_time=time, swarm_rate=rate)
         if restoring is not None:
             provenance = restoring.provenance(provenance)
         run = self._node.current_run

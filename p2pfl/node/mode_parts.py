@@ -43,7 +43,7 @@ async def _keep_up(node: Components, keeper: Keeping) -> None:
         else:
             await asyncio.sleep(TICK_S)
             node.roll_call.observe()
-        await node.decisions.denying.save_news()
+        await node.decisions.save_news()
         await keeper.write_due()
 
 
@@ -53,8 +53,13 @@ def optimizer_fields(node: Components) -> dict[str, Value]:
     if not node.progress.learning_rate or schedule.is_rising:
         return {}
     name = "SGD" if node.learner.is_plain_sgd else node.learner.optimizer_name
+    kind, factor = (
+        schedule.kind or f"{name} {node.layout.trained_size}",
+        node.state.rule.schedule.factor,
+    )
     return {
-        "optimizer": schedule.kind or f"{name} {node.layout.trained_size}",
+        # an operator's rate reaches the members one by one, and has a warning of its own
+        "optimizer": kind if factor == 1 else f"{kind} x{factor:g}",
         "peak_rate": float(schedule.peak),
         "peak_steps": schedule.peak_steps,
     }

@@ -503,7 +503,7 @@ class Node:
         self.speeds = Speeds(self, saved.provenance.node_state.members)
         self.roll_call = RollCall(self, saved.provenance if models else UNKNOWN)
         self.member_record = self.roll_call.record
-        self.decisions = Decisions(self, self.roll_call)
+        self.decisions = Decisions(self, self.roll_call, saved.provenance.node_state.swarm_rate)
 
     def _build_checkpointer(self, pace: CheckpointPace, store: Store | None) -> None:
         self.checkpointer = Checkpointer(

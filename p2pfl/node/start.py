@@ -33,5 +33,5 @@ def after_set_aside(
 
 def with_members_of(known: Provenance, model: Provenance) -> Provenance:
     """Return the description of a model, with what another knows of the members."""
-    kept = "members", "retirements", "denials", "excluded"
+    kept = "members", "retirements", "denials", "excluded", "swarm_rate"
     return model.with_node_state(**{name: getattr(known.node_state, name) for name in kept})

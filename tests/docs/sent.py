@@ -136,7 +136,7 @@ CLAIMS = [
     claim(
         "learning rate",
         "its learning rate and",
-        "RoundUpdate: rates extension: rate status: learning_rate peak_rate peak_steps",
+        "RoundUpdate: rates extension: rate swarm_rate status: learning_rate peak_rate peak_steps",
     ),
     claim("rows of each class", "rows of each class", "extension: classes away teacher"),
     claim("has decayed", "has decayed", "extension: idle level"),

@@ -13,7 +13,7 @@ from p2pfl.core.results.experiment import Experiment
 from p2pfl.core.results.score import Score
 from p2pfl.core.results.seal import Name
 from p2pfl.core.wire.fields import flag
-from p2pfl.core.wire.messages import Age, NodeId
+from p2pfl.core.wire.messages import Age, NodeId, Real
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +84,18 @@ class Denial:
 
 
 @dataclass(frozen=True, slots=True)
+class RateDecision:
+    """An operator has set the swarm's learning rate at the node named `by`, or reset it with 0.
+
+    See `node/members/swarm_rate.py`.
+    """
+
+    rate: Real
+    version: Age
+    by: Name
+
+
+@dataclass(frozen=True, slots=True)
 class NodeState:
     """A checkpoint of gossip has all of it, and a kept model only who was retired or excluded.
 
@@ -97,6 +109,7 @@ class NodeState:
         baseline: never sent.
         is_just_restored: a restore has written this checkpoint, while the node was stopped.
         experiment: that of the checkpoint's model; p2pfl 0.17 did not store it.
+        swarm_rate: the latest decision about the learning rate, if there was any.
     """
 
     data_mark: str = ""
@@ -110,3 +123,4 @@ class NodeState:
     denials: tuple[Denial, ...] = ()
     is_just_restored: bool = False
     experiment: Experiment | None = None
+    swarm_rate: RateDecision | None = None

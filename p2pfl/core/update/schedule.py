@@ -99,6 +99,7 @@ class Schedule(Stage):
 
     Attributes:
         idle_peers: those whose latest packet said that they are idle, and whether out of step.
+        factor: the operator's, which all rates include.
     """
 
     def __init__(
@@ -115,6 +116,7 @@ class Schedule(Stage):
         self._reads_updates = own is None
         self._saved = saved
         self._limit = limit
+        self.factor = 1.0
         self._learnt_at = saved[1] if saved else 0.0
         self._level = 0.0
         self._level_until = math.inf
@@ -149,8 +151,30 @@ class Schedule(Stage):
 
     @property
     def rates(self) -> tuple[float, float] | None:
-        """See `Checkpoint.rates`."""
+        """The latest rate and the peak; None before the first step ever."""
         return (self._own.rate, self._own.peak) if self._steps else self._saved
+
+    @property
+    def unscaled_rates(self) -> tuple[float, float] | None:
+        """See `Checkpoint.rates`; they lack the operator's factor, as a node does at its start."""
+        rates = self.rates
+        return rates and (rates[0] / self.factor, rates[1] / self.factor)
+
+    def rescale(self, factor: float) -> bool:
+        """Take an operator's factor on all rates; return whether m and c were learnt far below.
+
+        The level stays as it is. Otherwise a lowered rate would look decayed, and the node idle
+        beside a newcomer that has never had a higher one.
+        """
+        ratio, self.factor = factor / self.factor, factor
+        if ratio == 1:
+            return False
+        self._own.rate *= ratio
+        self._own.peak *= ratio
+        self._peers_rate *= ratio
+        self._saved = self._saved and (self._saved[0] * ratio, self._saved[1] * ratio)
+        self._learnt_at *= ratio
+        return ratio > _ALIKE
 
     def on_update(self, steps: int, learning_rate: float) -> bool:
         """Record an update; return whether the peak has outgrown what m and c were learnt at."""

@@ -52,6 +52,8 @@ class Capability(IntFlag):
     """Reads the extension `sources`, and a lockstep's notes from `place` on; as `EXPERIMENTS`."""
     DENIALS = 1 << 26
     """Reads the extension `denied`; announced where `RETIREMENTS` is."""
+    SWARM_RATE = 1 << 34
+    """Reads the extension `swarm_rate`; announced where `RETIREMENTS` is."""
     LOW_RANK = 1 << 30
     """Answers an exchange of low rank; announced by a node that mixes, but not in robust mode."""
 

@@ -83,6 +83,7 @@ class Trainer:
         after_cycle: starts exchanges; it gets the peers that are mixing with the node already.
         queued_s: returns how long the calling thread has waited for a processor so far.
         cpu_clock: returns how long it has computed.
+        before_cycle: called while the learner is idle, so it may change the learning rate.
         before_update: awaited before each update is added.
         is_halted: returns whether the node is to mix without training, as at the end of a run.
         steps_allowed: returns the most steps for the next cycle; with 0 the node only mixes.
@@ -110,6 +111,7 @@ class Trainer:
     queued_s: Clock
     cpu_clock: Clock
     lateness: Lateness
+    before_cycle: Callable[[], None] = lambda: None
     before_update: Callable[[], Awaitable[None]] | None = None
     is_halted: Callable[[], bool]
     steps_allowed: Callable[[], int] = lambda: sys.maxsize
@@ -191,6 +193,7 @@ class Trainer:
 
     async def _cycle(self) -> None:
         """Take one cycle of gossip: plan, step, add the update to the weights, and exchange."""
+        self.before_cycle()
         count = self.pace.begin_cycle(self.clock(), was_called=bool(self._callers))
         count = max(min(count, self.steps_allowed()), 1)
         self.calls.begin_cycle()  # peers' exchanges now wait for the steps

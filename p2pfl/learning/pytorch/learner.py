@@ -165,6 +165,7 @@ class TorchLearner(Learner):
         ):
             self._optimizer = Optimizer(task, module, self._device.scaler, self._plan)
         self.optimizer_name = type(self._optimizer.inner).__name__.replace("PlainSGD", "SGD")
+        self.base_rate, self._rate_factor = self._optimizer.base_rate, 1.0
         self.training_bytes = training_bytes(self._optimizer.inner)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self.optimizer_watch = self._watch = TorchOptimizerWatch(
@@ -203,6 +204,11 @@ class TorchLearner(Learner):
     def keep_classes(self, teacher: Teacher | None) -> None:
         """Follow this teacher from the next step on."""
         self._teacher = teacher
+
+    def scale_rate(self, factor: float) -> None:
+        """Take further steps at so many times the rates of the schedule."""
+        self._peak_rate *= factor / self._rate_factor
+        self._rate_factor = factor
 
     def use_test(self, test: Data) -> None:
         """Evaluate on these data from now on; raises as `use`."""
@@ -327,6 +333,7 @@ class TorchLearner(Learner):
         descend = None if momentum is None else self._weights.descent(momentum)
         cues = cues_for(self.cues, weights)
         optimizer = self._optimizer
+        optimizer.factor = self._rate_factor
         shared = set(map(id, self._weights.parameters()))
         rates = []
         losses = []
@@ -353,7 +360,7 @@ class TorchLearner(Learner):
                     if done < steps and cues is not None and not cues.heed(self._weights.move):
                         break
             self._peak_rate = max(self._peak_rate, *rates)
-            self.headroom = headroom_of(optimizer.inner, shared)
+            self.headroom = headroom_of(optimizer.inner, shared) / optimizer.factor
             optimizer.zero_grad()
             if self.is_lean:  # the delta, and then a copy to evaluate, take the gradients' place
                 trim_heap()

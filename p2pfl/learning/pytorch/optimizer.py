@@ -8,7 +8,8 @@ from __future__ import annotations
 import inspect
 import logging
 import math
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -31,6 +32,7 @@ type Loss = float | Tensor
 WARM_UP_STEPS, CLIP_NORM = 20, 1.0
 """Of `optimizer = "adamw"`, unless the task has its own `scheduler` or `clip_norm`."""
 
+_PLAIN = nullcontext()
 _SCHEDULED = ("lr", "momentum", "betas")
 _OF_A_MOMENT = ("momentum", "amsgrad", "alpha", "centered")
 _MODEL_ARGUMENTS = ("model", "module", "net", "network")
@@ -47,6 +49,8 @@ class Optimizer:
 
     Attributes:
         inner: the torch optimizer.
+        base_rate: the highest rate that a group was given; 0 if the optimizer chooses its own.
+        factor: multiplies every rate for the length of a step, so the schedule never sees it.
 
     Raises:
         TaskError: `optimizer()` or `scheduler()` gives something that cannot be used.
@@ -62,6 +66,7 @@ class Optimizer:
         self._clip_norm = task.clip_norm or (CLIP_NORM if task.optimizer == "adamw" else None)
         self._scheduler = _new_scheduler(task, self.inner, plan)
         self._schedule_at_start = self._schedule()
+        self.base_rate, self.factor = _base_rate(self.inner), 1.0
         has_extras = self._clip_norm is not None or scaler.is_enabled()
         self._is_plain = isinstance(self.inner, PlainSGD) and not has_extras
         closure = inspect.signature(type(self.inner).step).parameters.get("closure")
@@ -85,7 +90,8 @@ class Optimizer:
         if self._is_plain:
             loss = backward()
             before_step(self.inner)
-            self.inner.step()
+            with self._scaled():
+                self.inner.step()
             self._steps += 1
             return loss
         losses = []
@@ -101,15 +107,20 @@ class Optimizer:
             return losses[-1]
 
         if self._needs_closure:
-            self.inner.step(closure)
+            with self._scaled():
+                self.inner.step(closure)
         else:  # gradients come first, so that the optimizer's pre-hooks see them
             closure()
             if self._has_gradients():
-                self._scaler.step(self.inner)
+                with self._scaled():
+                    self._scaler.step(self.inner)
                 self._scaler.update()
         if self._plan is None or self._plan.position is None:
             self._advance()
         return losses[0]
+
+    def _scaled(self) -> AbstractContextManager[None]:
+        return _PLAIN if self.factor == 1 else _rates_times(self.inner, self.factor)
 
     def follow_plan(self, taken: int) -> None:
         """Move the schedule to the swarm's progress, after so many steps of this cycle."""
@@ -129,8 +140,8 @@ class Optimizer:
     def rate(self, shared: Container[int]) -> float:
         """The next step's `mean_rate` over the parameters with these ids."""
         if len(self.inner.param_groups) == 1:
-            return learning_rate(self.inner)
-        return mean_rate(group_rates(self.inner, shared))
+            return self.factor * learning_rate(self.inner)
+        return self.factor * mean_rate(group_rates(self.inner, shared))
 
     def zero_grad(self) -> None:
         """Free the gradients."""
@@ -164,6 +175,28 @@ class Optimizer:
             return None
         groups = [{k: g[k] for k in _SCHEDULED if k in g} for g in self.inner.param_groups]
         return encode([groups, self._scheduler.state_dict()], None)
+
+
+@contextmanager
+def _rates_times(optimizer: Any, factor: float) -> Iterator[None]:
+    usual = [(group, group["lr"]) for group in optimizer.param_groups]
+    for group, rate in usual:
+        group["lr"] = factor * rate
+    try:
+        yield
+    finally:
+        for group, rate in usual:
+            group["lr"] = rate
+
+
+def _base_rate(optimizer: Any) -> float:
+    """A schedule keeps the given rate as `initial_lr`, and one cycle has its peak as `max_lr`."""
+    groups = optimizer.param_groups
+    if any(group.get("lr") is None for group in groups):
+        return 0.0
+    return max(
+        float(group.get("max_lr") or group.get("initial_lr", group["lr"])) for group in groups
+    )
 
 
 def learning_rate(optimizer: Any) -> float:
@@ -236,8 +269,8 @@ class PlainSGD:
     """
 
     def __init__(self, parameters: list[nn.Parameter], lr: float, weight_decay: float) -> None:
-        self.param_groups = [{"lr": lr, "params": parameters}]
-        self._rate, self._decay, self._parameters = lr, weight_decay, parameters
+        self.param_groups: list[dict[str, Any]] = [{"lr": lr, "params": parameters}]
+        self._decay, self._parameters = weight_decay, parameters
 
     def step(self) -> None:
         """One step down the gradient."""
@@ -245,10 +278,11 @@ class PlainSGD:
         if not pairs:
             return
         parameters, gradients = zip(*pairs, strict=True)
+        rate = self.param_groups[0]["lr"]
         with torch.set_grad_enabled(False):
             if self._decay:
-                torch._foreach_mul_(parameters, 1 - self._rate * self._decay)
-            torch._foreach_sub_(parameters, gradients, alpha=self._rate)
+                torch._foreach_mul_(parameters, 1 - rate * self._decay)
+            torch._foreach_sub_(parameters, gradients, alpha=rate)
 
 
 def _new_optimizer(task: Task, module: nn.Module, parameters: list[nn.Parameter]) -> Any:

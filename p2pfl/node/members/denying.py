@@ -98,12 +98,10 @@ class Denying:
         node.recorder.notice("denied" if is_denied else "allowed", news, denial.node)
         self._has_news = True
 
-    async def save_news(self) -> None:
-        """Write checkpoints after a change, or a crash would let a denied member in for a time."""
-        if self._has_news:
-            self._has_news = False
-            for _ in range(2):  # a node falls back to the previous one if the newest is damaged
-                await self._node.checkpointer.save()
+    def take_news(self) -> bool:
+        """Return whether a denial has begun or ended since the last call."""
+        had_news, self._has_news = self._has_news, False
+        return had_news
 
     def decide(self, member: str, name: str, *, is_lifted: bool) -> None:
         """Deny a member, or lift its denial.

@@ -174,10 +174,18 @@ class UpdateRule:
         """Record an `Update`, before `scale`; drop an m and c learnt far below its rate."""
         self._steps, self._pushed = steps, pushed
         if self.schedule.on_update(steps, learning_rate):
-            self.momentum.estimate.reset()
-            if self.correction is not None:
-                self.correction.reset()
+            self._drop_estimates()
         self.ceiling.on_update(headroom, self.schedule.own)
+
+    def on_rate_factor(self, factor: float) -> None:
+        """Note the operator's factor on the next steps; drop an m and c learnt far below them."""
+        if self.schedule.rescale(factor):
+            self._drop_estimates()
+
+    def _drop_estimates(self) -> None:
+        self.momentum.estimate.reset()
+        if self.correction is not None:
+            self.correction.reset()
 
     def scale(self, delta: Delta, swarm: SwarmView) -> Delta:
         """Let the stages choose `factors`, and return the update scaled by them."""
@@ -298,7 +306,7 @@ class UpdateRule:
         if not has_room:
             entries["previous"] = None  # which costs a restart one cycle of momentum
         small = {"learner": self.batch_norm.learner_state()} if self.batch_norm else {}
-        return {**entries, **small, "rates": self.schedule.rates}
+        return {**entries, **small, "rates": self.schedule.unscaled_rates}
 
 
 @dataclass(frozen=True, slots=True)

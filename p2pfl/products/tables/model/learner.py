@@ -134,6 +134,7 @@ class TableLearner(Learner):
         self._batch_rows = batch_size or BATCH_ROWS
         self._use(site.examples(spec))
         self._rate = learning_rate or (_private_rate(spec, mechanism.budget) if mechanism else RATE)
+        self.base_rate, self._rate_factor = self._rate, 1.0
         self._adapts_rate = not (learning_rate or spec.classes)
         self.examiner: TableExaminer = TableExaminer(site, self.network, lambda: self.examples)
 
@@ -159,6 +160,10 @@ class TableLearner(Learner):
     def keep_classes(self, teacher: Teacher | None) -> None:
         """Follow this teacher from the next step on."""
         self._teacher = teacher
+
+    def scale_rate(self, factor: float) -> None:
+        """Take further steps at so many times their usual rate."""
+        self._rate, self._rate_factor = factor * self.base_rate, factor
 
     def predict_held_out(self, weights: Vector) -> Sum:
         """`Network.predict` for the rows whose labels are `examples.truth`."""
@@ -220,7 +225,8 @@ class TableLearner(Learner):
         examples = self.examples
         if self._adapts_rate:
             is_alone = momentum is None and self.swarm_rows <= len(examples.targets)
-            self._rate = _NOISY_RATE if is_alone and self._noise > _NOISY else RATE
+            usual = _NOISY_RATE if is_alone and self._noise > _NOISY else RATE
+            self._rate = self._rate_factor * usual
         rows = examples.train[self._batches.next(steps)]
         gradient = np.empty_like(z)
         views = self.layout.views(z)
