@@ -10,6 +10,7 @@ calls.py       the two requests, for the ring and for pairing, over the swarm's 
 spreading.py   whom a node calls, so that all members end under one key
 pairing.py     a new device redeems its code
 redeemed.py    keeps what a code has brought
+desk.py        a device that holds the key for its commands, and runs no node
 key_file.py    follows a key file that is overwritten
 strangers.py   warns of a second swarm with the same name
 following.py   gives an open `watch` or page the latest key

@@ -14,10 +14,11 @@ import io
 import time
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import cast, get_args
+from typing import Any, cast, get_args
 
 import aiohttp
 from aiohttp import web
+from aiohttp.connector import Connection
 
 from p2pfl.access.codes import GivenCodes
 from p2pfl.access.holder import KeyHolder, RefusedError, Why
@@ -165,6 +166,22 @@ def parse_pairing(answer: bytes) -> tuple[Invitation, Ring]:
     return invitation, ring
 
 
+class _OneCall(Outgoing):
+    """Aborts its connection at the end, since a graceful TLS shutdown could outlast a command."""
+
+    _transport: asyncio.Transport | None = None
+
+    async def connect(self, *args: Any, **options: Any) -> Connection:
+        connection = await super().connect(*args, **options)
+        self._transport = connection.transport
+        return connection
+
+    async def close(self, *, abort_ssl: bool = False) -> None:
+        if self._transport is not None:
+            self._transport.abort()
+        await super().close(abort_ssl=abort_ssl)
+
+
 async def _post(
     address: str,
     path: str,
@@ -184,7 +201,7 @@ async def _post(
     try:
         async with (
             aiohttp.ClientSession(
-                connector=Outgoing(credentials, time.time, note_and_ask, proxy),
+                connector=_OneCall(credentials, time.time, note_and_ask, proxy),
                 timeout=aiohttp.ClientTimeout(total=total_s, sock_connect=_CONNECT_S),
                 skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding"),
                 auto_decompress=False,

@@ -73,11 +73,14 @@ class LockingOut:
             if here.isdisjoint(set(self._spreading.awaited()) - self._spreading.unable):
                 break
             await asyncio.sleep(_POLL_S)
-        confirmed = [one for one in kept if holder.ring.members.get(one, _UNLISTED).has_key]
+        desks = holder.ring.desks()
+        nodes = [one for one in kept if one not in desks]
+        confirmed = [one for one in nodes if holder.ring.members.get(one, _UNLISTED).has_key]
         return answer | {
             "tag": holder.ring.key.tag,
             "confirmed": self._rows(confirmed),
-            "unconfirmed": self._rows(one for one in kept if one not in confirmed),
+            "unconfirmed": self._rows(one for one in nodes if one not in confirmed),
+            "desks": self._rows(one for one in kept if one in desks),
         }
 
     async def _list_all(self) -> None:
@@ -124,6 +127,7 @@ class LockingOut:
         holder, run = self._holder, self._node.current_run
         left = {*holder.ring.members, *self._node.peers.present()} - {holder.me, *lost, *kept}
         left -= holder.ring.locked_out.keys()
+        has_node = not holder.ring.desks().keys() >= {*lost} or not lost
         on_this_device = (
             one
             for one in lost
@@ -135,7 +139,7 @@ class LockingOut:
             "left_out": self._rows(left),
             "unable": self._rows(self._spreading.unable.intersection(kept)),
             "on_this_device": self._rows(on_this_device),
-            "run_members": run.members_needed if run else 0,
+            "run_members": run.members_needed if run and has_node else 0,
         }
 
     def _rows(self, nodes: Iterable[str]) -> list[dict[str, str]]:
@@ -148,6 +152,7 @@ class LockingOut:
         states = {
             "this node": member == self._holder.me,
             "locked out": member in self._holder.ring.locked_out,
+            "desk": self._holder.ring.members.get(member, _UNLISTED).is_desk,
             "denied": self._node.trust.is_banned(member),
             "live": member in record.here,
             "retired": member in record.retired(),

@@ -7,6 +7,7 @@ USER_STATES/default/.keyring-WORK.json    the same for each piece of work that n
 USER_STATES/SWARM/.changed-TAG.json   a ring whose first key, TAG, was replaced; it outlasts the
                                       state directory, and serves only those who bring such a key
 USER_STATES/SWARM/.device             the random mark of this user's nodes
+USER_STATES/SWARM/.desk-ID.json       the ring of a desk, with its id; see `desk.py`
 """
 
 from __future__ import annotations
@@ -160,7 +161,7 @@ def remember_change(swarm: str, ring: Ring) -> None:
     """Store a ring whose key has changed, so that no new node of this user goes back on that."""
     first = SwarmKey(bytes.fromhex(ring.made[0]))
     with suppress(OSError, ConfigError):  # without a home, the state directory has to do
-        path = _users_file(swarm, f".changed-{first.tag}.json")
+        path = users_file(swarm, f".changed-{first.tag}.json")
         _update(path, lambda stored: stored if stored and stored.follows(ring) else ring)
 
 
@@ -174,7 +175,7 @@ def changed_ring_files() -> list[Path]:
 def users_mark(swarm: str, first: str) -> str:
     """Return the mark of this user's nodes; if none is stored yet, it is `first`."""
     with suppress(OSError, StateError):
-        path = _users_file(swarm, ".device")
+        path = users_file(swarm, ".device")
         with _locked(path):
             with suppress(FileNotFoundError):
                 if re.fullmatch(b"[0-9a-f]{16}", stored := read_bounded(path).strip()):
@@ -189,11 +190,11 @@ def users_states() -> Path:
 
 
 def _users_path(swarm: str, work: str) -> Path:
-    return _users_file(swarm, f".keyring-{work}.json" if work else f".{RING_FILE}")
+    return users_file(swarm, f".keyring-{work}.json" if work else f".{RING_FILE}")
 
 
-def _users_file(swarm: str, name: str) -> Path:
-    """The name begins with a dot, as that of no node's directory does."""
+def users_file(swarm: str, name: str) -> Path:
+    """Return a path in a swarm's folder; the name begins with a dot, as that of no node does."""
     return default_path(swarm, "any").with_name(name)
 
 

@@ -264,6 +264,7 @@ class Keys:
         return {
             "tag": ring.key.tag,
             "unconfirmed": {node: ring.members[node].name for node in awaited},
+            "desks": ring.desks(),
             "locked_out": {node: one.name for node, one in ring.locked_out.items()},
         }
 

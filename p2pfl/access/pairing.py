@@ -161,5 +161,5 @@ class _Search:
         found = "; ".join(seen) or "no node of a closed swarm was seen"
         return one_line(
             f"no node knows this pairing code ({found}). It is wrong, or its node has restarted or "
-            "is not found from here; get a code from `p2pfl pair`, and add the --peer that it shows"
+            "is not found from here; get a code from `p2pfl pair`, and the address that it shows"
         )

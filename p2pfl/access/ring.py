@@ -34,16 +34,18 @@ class _Stored(BaseModel):
 
 
 class Member(_Stored):
-    """A node for which the key is meant.
+    """A node or a desk for which the key is meant.
 
     Attributes:
         device: is equal for one user's nodes on one machine; empty if it is not known.
         has_key: it is known to hold the current key.
+        is_desk: it runs no node, so nobody calls it or waits for it. Release 0.18 drops this.
     """
 
     name: _Name
     device: Mark = ""
     has_key: bool = False
+    is_desk: bool = False
 
 
 class LockOut(_Stored):
@@ -152,8 +154,12 @@ class Ring(_Stored):
         return len({*self.made, self.secret}) >= KEYS_MAX
 
     def unconfirmed(self) -> list[str]:
-        """Return the members that are not known to hold the current key."""
-        return [node for node, member in self.members.items() if not member.has_key]
+        """Return the nodes that are not known to hold the current key."""
+        return [node for node, one in self.members.items() if not (one.has_key or one.is_desk)]
+
+    def desks(self) -> dict[str, str]:
+        """Return the names of the listed desks, by id."""
+        return {node: one.name for node, one in self.members.items() if one.is_desk}
 
     def dispute(self) -> tuple[str, str] | None:
         """Return two ids that have locked each other out, if no user has settled that yet."""
@@ -210,7 +216,8 @@ class Ring(_Stored):
         made = tuple(dict.fromkeys((*longer, *shorter)))
         if len(made) > KEYS_MAX or len(out) > MEMBERS_MAX:
             raise WireError(f"a key ring has over {KEYS_MAX} keys or {MEMBERS_MAX} lock-outs")
-        return _built(secret, made, members, out)
+        desks = self.desks() | (other.desks() if other.covers(self) else {})
+        return _built(secret, made, _as_desks(members, desks), out)
 
 
 def _built(
@@ -232,6 +239,13 @@ def _united(
             one if one.has_key == has_key else one.model_copy(update={"has_key": has_key})
         )
     return united
+
+
+def _as_desks(members: Mapping[str, Member], desks: Collection[str]) -> dict[str, Member]:
+    return {
+        node: one.model_copy(update={"is_desk": True}) if node in desks else one
+        for node, one in members.items()
+    }
 
 
 def _unconfirmed(members: Mapping[str, Member]) -> dict[str, Member]:

@@ -4,6 +4,7 @@
     a member that is not on the list            it lists itself
     a member that has not confirmed the key     until it has
     any member, now and then                    while members come, or some have not confirmed
+    some members, once each                     when a desk is new on the list
     any member, at once                         for one that is unlisted and cannot be called
 
 So a swarm in which nothing changes makes no call. Each address is retried with a growing pause.
@@ -14,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -68,6 +69,9 @@ class Spreading:
         self._company: set[str] = set()
         self._unreachable: set[str] = set()
         """Unlisted members that only others reach, as behind a NAT."""
+        self._desks = set(holder.ring.desks())
+        self._untold: set[str] = set()
+        """Members that are yet to hear of a new desk, which their lock-outs would leave out."""
         self._has_news = False
         self._wake = asyncio.Event()
         if holder.refusal is not None and holder.is_refused:
@@ -103,8 +107,12 @@ class Spreading:
         """Call all members that are here and not on the list yet, or those that reach them."""
         company = self._node.peers.alive_first_hand()
         asked = self._unlisted(company)
-        if self._unlisted(self._node.peers.reachability.indirect):
-            asked = list(dict.fromkeys((*asked, *company[:_CALLS_MAX])))
+        reachability = self._node.peers.reachability
+        if self._unlisted(reachability.indirect):
+            asked += company[:_CALLS_MAX]
+        # those that cannot call this node have not told it of a new desk
+        asked += [one for one in company if one in reachability.hosts][:_CALLS_MAX]
+        asked = list(dict.fromkeys(asked))
         addresses = [at for one in asked for at in self._addresses_of(one)[:1]]
         await asyncio.gather(*map(self._exchange, addresses))
 
@@ -131,6 +139,7 @@ class Spreading:
         # one unlisted member at a time, since its ring may list all the others
         wanted += [at for at in unlisted if self._is_due(at)][:1]
         wanted += [address for one in awaited for address in self._addresses_of(one)]
+        wanted += [at for one in self._to_tell(company) for at in self._addresses_of(one)[:1]]
         if company and (self._has_news or awaited or unreachable):
             wanted.append(_ANYBODY)
         for address in wanted:
@@ -138,6 +147,19 @@ class Spreading:
                 is_retry = address in self._backoff
                 if not is_retry or node.throttle.may_contact("keys"):
                     yield address
+
+    def _to_tell(self, company: Sequence[str]) -> list[str]:
+        """Return who is to hear of new desks from here; each tells as many others in turn."""
+        desks, before = set(self._holder.ring.desks()), self._desks
+        self._desks = desks
+        if not desks <= before:
+            uncalled = self._node.peers.reachability.outbound_only
+            able = [one for one in company if one not in self.unable and one not in uncalled]
+            self._rng.shuffle(able)
+            self._untold = set(able[:_CALLS_MAX])
+            for address in (at for one in self._untold for at in self._addresses_of(one)):
+                self._backoff.pop(address, None)
+        return [one for one in company if one in self._untold and one not in self.unable]
 
     def _is_due(self, address: str) -> bool:
         _, due = self._backoff.get(address, (0.0, -math.inf))
@@ -172,6 +194,7 @@ class Spreading:
 
     async def _exchange(self, address: str) -> bool:
         """Exchange rings under the first key that both nodes have; return whether it worked."""
+        told_desks = set(self._holder.ring.desks())
         for key in self._holder.ring.all_keys()[:_KEYS_TRIED]:
             try:
                 peer, theirs = await self._call_under(key, address)
@@ -185,6 +208,8 @@ class Spreading:
                 log.debug("no key ring from %s: %s", address, error)
             else:
                 self.unable.discard(peer)
+                if self._desks == told_desks:
+                    self._untold.discard(peer)
                 with suppress(PeerError):
                     self._holder.merge(peer, key, theirs)
                     return True

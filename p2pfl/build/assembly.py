@@ -15,12 +15,14 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from p2pfl.access.choice import settle
+from p2pfl.build.desk_route import DeskRoute
 from p2pfl.build.key_services import key_services
 from p2pfl.build.lasting import Lasting
 from p2pfl.build.memory_check import estimate_memory
 from p2pfl.build.options import state_path
 from p2pfl.build.personal import PersonalModel
 from p2pfl.build.preparation import Prepared
+from p2pfl.build.questions import KINDS, Questions
 from p2pfl.build.role import Job, Role
 from p2pfl.build.saving import save_for_export
 from p2pfl.config import DeviceConfig
@@ -56,7 +58,7 @@ from p2pfl.ports import (
     in_memory,
     with_defaults,
 )
-from p2pfl.storage import provenance_text, state_files
+from p2pfl.storage import state_files
 from p2pfl.storage.checkpoint_file import Checkpoints, may_be_of_0_1
 from p2pfl.storage.documents_file import load_documents, save_documents
 from p2pfl.storage.identity import IDENTITY, JOURNAL, StateDir, node_key
@@ -220,7 +222,10 @@ async def assemble(
         if scalars is not None:
             services["scalars"] = partial(scalars.run, partial(describe, node))
         services |= _network_services(node, config, network)
-        services |= _disk_services(node, path, is_study=bool(ready.study))
+        questions = Questions(node, is_study=bool(ready.study))
+        services |= _disk_services(node, path, questions)
+        desk = DeskRoute(node, path, questions, has_roster=config.roster is not None)
+        transport.mounts.append(desk.mount)
         invitation = partial(_current_invitation, disk.invitation, node, config, transport)
         services["invitation"] = partial(keep_current, path, invitation, disk.invitation)
         services |= key_services(node, config, lasting.keys, transport, announcer, invitation)
@@ -310,7 +315,7 @@ def _open_state_directory(
     if lasting.protected is None:
         lasting.protected = role.open(path, state.node, ready.access, ready.budget, lasting.stack)
         # whoever has asked an earlier process has stopped waiting, unlike after a new spec
-        for request in (state_files.KEYS_REQUEST, *(file for file, _ in _QUESTIONS.values())):
+        for request in (state_files.KEYS_REQUEST, *KINDS):
             (path / request).unlink(missing_ok=True)
         if ready.choice and (ring := ready.choice.ring) and lasting.credentials is not None:
             from p2pfl.access.keeping import Keys
@@ -416,7 +421,7 @@ def _current_invitation(
     return replace(first, key=key, addresses=tuple(addresses[:ADDRESSES_MAX]))
 
 
-def _disk_services(node: Node, path: Path, *, is_study: bool) -> dict[str, Job]:
+def _disk_services(node: Node, path: Path, questions: Questions) -> dict[str, Job]:
     """List the jobs that keep the state directory current and answer the requests in it."""
     serve = state_files.serve_requests
     services: dict[str, Job] = {
@@ -429,9 +434,9 @@ def _disk_services(node: Node, path: Path, *, is_study: bool) -> dict[str, Job]:
         request = path / state_files.FINISH_REQUEST
         request.unlink(missing_ok=True)  # of an earlier start, and so maybe of an earlier run
         services["finish"] = partial(_serve_finish, node, request)
-    for name, (file, answer) in _QUESTIONS.items():
-        decide = partial(answer, node, is_study=is_study)
-        services[name] = partial(state_files.serve_questions, path / file, decide)
+    for kind in KINDS:
+        answer = partial(questions.answer, kind)
+        services[kind] = partial(state_files.serve_questions, path / kind, answer)
     if node.throttle.plan is not None:
         services["plan"] = partial(state_files.keep_plan, path, node.throttle.plan)
     return services
@@ -441,44 +446,6 @@ async def _serve_finish(node: Node, request: Path) -> None:
     await node.has_sealer.wait()
     assert node.sealer is not None
     await state_files.serve_requests(request, node.sealer.finish)
-
-
-async def _retire(node: Node, word: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.fleet import member_commands
-
-    return await member_commands.retire(node, word, is_study=is_study)
-
-
-async def _restore(node: Node, choice: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.fleet import restore_command
-
-    answer = await restore_command.restore(node, choice, is_study=is_study)
-    return answer | {"provenances": [provenance_text.encode(one) for one in answer["provenances"]]}
-
-
-async def _deny(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.fleet import member_commands
-
-    verb, _, word = question.partition(" ")
-    decide = member_commands.deny if verb == "deny" else member_commands.allow
-    return await decide(node, word, is_study=is_study)
-
-
-async def _costs(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
-    from p2pfl.fleet import member_commands, restore_command
-
-    verb, _, word = question.partition(" ")
-    if verb in ("deny", "retire"):
-        return {"costs": member_commands.foresee(node, verb, word, is_study=is_study)}
-    return {"costs": restore_command.foresee(node, is_study=is_study)}
-
-
-_QUESTIONS = {
-    "retire": (state_files.RETIRE_REQUEST, _retire),
-    "deny": (state_files.DENY_REQUEST, _deny),
-    "restore": (state_files.RESTORE_REQUEST, _restore),
-    "costs": (state_files.COST_REQUEST, _costs),
-}
 
 
 def _open_transport(config: DeviceConfig, port_file: Path, page: DashboardServer) -> HttpTransport:

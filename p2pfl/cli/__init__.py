@@ -37,6 +37,7 @@ _COMMANDS = {
     "retire": ("p2pfl.cli.retire", "Stop waiting for a device that has gone for good."),
     "deny": ("p2pfl.cli.retire", "Shut a device out of the whole swarm."),
     "allow": ("p2pfl.cli.retire", "Let a denied device in again."),
+    "rate": ("p2pfl.cli.rate", "Change the learning rate of the whole swarm."),
     "study": ("p2pfl.cli.study", "Write a study: one file that every site approves."),
     "invite": ("p2pfl.cli.trust", "Make an invitation to a study, or to a node's swarm."),
     "join": ("p2pfl.cli.join", "Read a study, approve it, and take part with your data."),

@@ -18,7 +18,7 @@ KEY_HELP = (
     "which --key-file avoids."
 )
 KEY_FIX = (
-    "pair this device (`p2pfl pair` at a member, then `p2pfl node --join CODE` here), or give "
+    "pair this device (`p2pfl pair` at a member, then `p2pfl watch --join CODE` here), or give "
     "--key-file FILE, or in a strict swarm --cert FILE --state-dir DIR"
 )
 """Hint for reading a swarm with a key; an outsider cannot tell whether it is strict."""

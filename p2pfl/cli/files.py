@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.export_onnx import export_onnx
+from p2pfl.cli.export_source import export_source
 from p2pfl.cli.models import (
     check_trained,
     choice_notes,
     describe_model,
     model_option,
-    state_dir_argument,
 )
 from p2pfl.cli.options import UserPath, allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
@@ -76,7 +76,7 @@ Examples:
   p2pfl export state adapter --pretrained --task lora.py
 """
 )
-@state_dir_argument
+@export_source
 @click.argument("out", type=UserPath(path_type=Path))
 @model_option
 @click.option("--mine", is_flag=True, help="Fine-tune it on this device's data first.")
@@ -125,7 +125,7 @@ def export(
 
     The file has all that load_state_dict needs: shared, private and frozen values and statistics.
     Its metadata say when the model was trained, by whom, and its score.
-    A running node saves first.
+    A running node saves first. A member on another device gives only the shared values.
 
     A table's model can also be saved as .onnx, which holds the encoding of its columns and runs
     without p2pfl.

@@ -17,7 +17,7 @@ MAIN_COMMANDS: Sections = {
 """What `p2pfl --help` shows."""
 
 COMMANDS: Sections = {
-    "Train on your devices": "node init finish retire deny allow models export restore",
+    "Train on your devices": "node init finish retire deny allow rate models export restore",
     "Watch and troubleshoot": "status stats page watch peers doctor",
     "Experiment": "demo run sweep replay record topology",
     "Tables, images and text": "samples spec backbones predict score serve",

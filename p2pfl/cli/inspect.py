@@ -28,7 +28,7 @@ from p2pfl.cli.output import echo, table_lines
 from p2pfl.errors import NetworkError, StateError
 from p2pfl.support import shell, system
 from p2pfl.support.text import json_text, nfc, one_line
-from p2pfl.support.units import size_text
+from p2pfl.support.units import list_text, size_text
 
 if TYPE_CHECKING:
     from p2pfl.lan.credentials.certificates import Credentials
@@ -329,6 +329,8 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     if status.get("privacy"):
         yield f"privacy    {status['privacy']['text']}"
     yield f"trust      {access}; fault model {status['fault_model']}"
+    if desks := (status.get("keys") or {}).get("desks"):
+        yield f"desks      {list_text([f'{name} ({one[:8]})' for one, name in desks.items()], 12)}"
     yield (
         f"model      {status['parameters']:,} weights, structure {status['layout']}, "
         f"age {status['age']}"

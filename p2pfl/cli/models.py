@@ -14,6 +14,7 @@ import click
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import F, UserPath, json_option
 from p2pfl.cli.output import echo, table_lines
+from p2pfl.cli.targets import Local, Target, target_argument
 from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.errors import ConfigError
 from p2pfl.support.text import one_line
@@ -60,12 +61,13 @@ model_option = click.option(
     epilog="""\b
 Examples:
   p2pfl models laptop
+  p2pfl models 192.168.1.5:4000
   p2pfl export laptop m.safetensors --model best
 """
 )
-@state_dir_argument
+@target_argument
 @json_option
-def models(state_dir: Path, as_json: bool) -> None:
+def models(target: Target, as_json: bool) -> None:
     """List the models that a node has kept, newest first.
 
     `run-1`, `run-2` and so on are the results of the swarm's runs. `sealed` is the newest model
@@ -74,11 +76,13 @@ def models(state_dir: Path, as_json: bool) -> None:
     The others are a history that thins out with age, those that a restore or a peer's model has
     replaced, and one that teaches absent members' classes.
     """
-    from p2pfl.storage.kept_models import choose_model, list_models, warn_of_damage
+    from p2pfl.storage.kept_models import choose_model, warn_of_damage
 
-    listing = list_models(state_dir)
+    listing = target.listing()
     if not listing.models:
-        choose_model(state_dir)  # raises, with the reason
+        if isinstance(target, Local):
+            choose_model(target.state_dir)  # raises, with the reason
+        raise ConfigError(f"{target.word} has saved no model yet; `p2pfl export` has it save one")
     warn_of_damage(listing)
     if as_json:
         entries = [_entry(model, listing) for model in listing.models]

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
+from itertools import chain
 from pathlib import Path
 from urllib.parse import unquote
 
+from p2pfl.access.desk import Desk, desks
 from p2pfl.access.files import users_rings
 from p2pfl.cli.access import saved_credentials
 from p2pfl.core.membership.naming import name_tag
@@ -20,6 +23,8 @@ from p2pfl.lan.transport.status_request import request_statuses
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.storage.identity import swarm_of
 from p2pfl.storage.state_files import saved_listening
+from p2pfl.support.text import one_line
+from p2pfl.support.units import list_text
 
 _WRONG_KEY = ("keyed", "foreign", "stranger", "unreachable")
 """What a node's answer to the wrong key, or TLS to an open node, can look like."""
@@ -33,6 +38,7 @@ class _Held:
     tag: str | None
     port: int | None
     load: Callable[[], Credentials | None]
+    desk: Desk | None = None
 
     @cached_property
     def credentials(self) -> Credentials | None:
@@ -40,21 +46,64 @@ class _Held:
 
 
 class OwnKeys:
-    """Those of the nodes that run here, and then those that were made or paired here, latest first.
+    """Those of the nodes that run here, those of desks, and those of further nodes, latest first.
 
     Args:
         running: the state directories of the nodes that run.
         swarm: the name of the only swarm that counts; None: any.
+
+    Attributes:
+        desks: those at the swarms that count.
     """
 
     def __init__(self, running: Iterable[Path], swarm: str | None = None) -> None:
         self._swarm = swarm
-        self._held = [one for one in map(_of_node, running) if one is not None]
+        self.desks = [one for one in desks() if swarm in (None, one.swarm)]
+        self._of_nodes = [one for one in map(_of_node, running) if one is not None]
+        self._of_user: list[_Held] = []
         rings = users_rings()
         for file in sorted(rings, key=_changed_at, reverse=True):
             key = rings[file].key
             load = partial(Credentials.observer, key)
-            self._held.append(_Held(unquote(file.parent.name), key.tag, None, load))
+            self._of_user.append(_Held(unquote(file.parent.name), key.tag, None, load))
+
+    @property
+    def _held(self) -> list[_Held]:
+        """A desk's key may change with each visit."""
+        good = (one for one in self.desks if not one.refusal)
+        of_desks = (_Held(one.swarm, one.ring.key.tag, None, one.credentials, one) for one in good)
+        return [*self._of_nodes, *of_desks, *self._of_user]
+
+    @property
+    def has_any(self) -> bool:
+        """Whether this user has a key at all."""
+        return any(one.tag for one in self._held)
+
+    @property
+    def refusal(self) -> str:
+        """Why members have given a desk no key; empty if none has."""
+        return next((one.refusal for one in self.desks if one.refusal), "")
+
+    def why_missing(self, seen: Sequence[PeerAnnouncement], name: str | None) -> str:
+        """Say why a desk finds no node of this name, or none at all; empty if there is no desk."""
+        tags = {keyed_name(desk.ring.key.tag) for desk in self.desks}
+        swarms = list_text(sorted({f"'{desk.swarm}'" for desk in self.desks}))
+        if names := sorted({one.name or "?" for one in seen if one.swarm in tags}):
+            return one_line(
+                f"swarm {swarms} has no running member '{name}', only {list_text(names, 12)}"
+            )
+        return swarms and one_line(
+            f"no member of swarm {swarms} answers under this desk's key, on the local network or "
+            "where it last was; give a member's address, or if the key was changed by hand, run "
+            "`p2pfl watch --join CODE` again"
+        )
+
+    async def with_members(self, seen: Sequence[PeerAnnouncement]) -> list[PeerAnnouncement]:
+        """Bring each desk's key up to date, and add the members that mDNS has not seen under it."""
+        known = await asyncio.gather(*(desk.members(seen) for desk in self.desks))
+        announced = {(one.node, one.swarm) for one in seen}
+        more = {one.node: one for one in chain(*known) if (one.node, one.swarm) not in announced}
+        return [*(one for one in seen if one.node not in more), *more.values()]
 
     def for_announced(self, seen: PeerAnnouncement) -> Credentials | None:
         """Return the credentials under the key that a node announces, if this user holds it."""
@@ -86,7 +135,12 @@ class OwnKeys:
             None if the node is open, or accepts none. If it gives no answer, the likeliest.
         """
         port = parse(address)[1]
-        held = sorted(self._of_swarm(), key=lambda one: one.port != port)
+        if scheme != "http":
+            for desk in sorted(self.desks, key=lambda one: address not in one.addresses):
+                if await desk.members(given=address):
+                    return desk.credentials()
+        held = [one for one in self._of_swarm() if one.desk is None]
+        held.sort(key=lambda one: one.port != port)
         is_here = bool(held) and held[0].port == port
         place = 0 if scheme == "http" and not is_here else 1
         held.insert(place, _Held("", None, None, lambda: None))

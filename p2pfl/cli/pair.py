@@ -10,13 +10,21 @@ from typing import Any
 
 import click
 
+from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
-from p2pfl.cli.retire import ask_node, at_option, running_node
+from p2pfl.cli.targets import Local, running_node
 from p2pfl.errors import StateError
 from p2pfl.storage.state_files import KEYS_REQUEST
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
+
+at_option = click.option(
+    "--at",
+    metavar="NAME|STATE_DIR",
+    shell_complete=state_dirs,
+    help="A running node of this device. Default: the only one.",
+)
 
 
 @click.command(
@@ -34,6 +42,8 @@ def pair(at: str | None, as_json: bool) -> None:
     Give it to that device with `p2pfl node TASK --join CODE`, or in Python with join=CODE. It is
     good once, for ten minutes, while this node runs. Whoever uses it first becomes a member, so
     keep it to yourself until then.
+
+    With `p2pfl watch --join CODE`, the device becomes a desk, which runs no node.
     """
     answer = _ask(running_node(at), verb="pair")
     if as_json:
@@ -42,8 +52,10 @@ def pair(at: str | None, as_json: bool) -> None:
     echo(answer["code"])
     echo(f"good once, for ten minutes. On the device that joins '{answer['swarm']}':", err=True)
     echo(f"  p2pfl node TASK --join {answer['code']}", err=True)
-    if answer["addresses"]:
-        echo(f"where mDNS does not reach, add --peer {answer['addresses'][0]}", err=True)
+    for address in (addresses := answer["addresses"][:1]):
+        echo(f"where mDNS does not reach, add --peer {address}", err=True)
+    watch = " ".join(("p2pfl", "watch", *addresses, "--join", answer["code"]))
+    echo(f"or on a desk, which runs no node:\n  {watch}", err=True)
 
 
 @click.command(
@@ -88,7 +100,7 @@ def lock_out(members: tuple[str, ...], at: str | None, as_json: bool, quiet: boo
 
 
 def _ask(state_dir: Path, **question: object) -> dict[str, Any]:
-    return ask_node(state_dir / KEYS_REQUEST, json.dumps(question))
+    return Local(state_dir).ask(KEYS_REQUEST, json.dumps(question))
 
 
 def _change_key(state_dir: Path, members: Sequence[str], shown: list[str] | None) -> dict[str, Any]:
@@ -135,11 +147,14 @@ def _plan(plan: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
-    if answer["locked_out"]:
-        yield f"locked out: {_names(answer['locked_out'])}; what it has taught stays in the model"
+    if lost := answer["locked_out"]:
+        has_taught = any(one["state"] != "desk" for one in lost)
+        yield f"locked out: {_names(lost)}{'; what it has taught stays in the model' * has_taught}"
     yield f"the swarm has the new key {answer['tag']}"
     if answer["confirmed"]:
         yield f"confirmed by {_names(answer['confirmed'])}"
+    if desks := answer.get("desks"):  # the node may have been started before an upgrade
+        yield f"desks get it with their next command: {_names(desks)}"
     yield (
         "old key files, invitations and certificates of `p2pfl page --prometheus` admit nobody "
         "new; `p2pfl invite` prints the current key"

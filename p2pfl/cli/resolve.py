@@ -5,7 +5,7 @@ Every command reads it the same way, in this order:
     a state directory    ./north
     a node's name        north, or clinics/north: a node of this user in its default directory
     an address           192.168.1.5:4000, for commands that ask a running node
-    a name on the LAN    through mDNS, for the same commands
+    a name on the LAN    through mDNS, or at a desk through the members that it knows
 
 A word that fits two nodes of this device is refused, with the path of each. A name can also belong
 to a node with a --state-dir of its own, or to that of the system's service. Within a swarm, a
@@ -250,11 +250,14 @@ async def find_running(
     interfaces: Sequence[str],
     credentials: Credentials | None,
     swarm: str | None = None,
+    *,
+    is_remote: bool = False,
 ) -> list[Reached]:
     """The running nodes that a word names, each with an address; without a word, all on the LAN.
 
     Args:
         credentials: from `credentials_for`; None: the open nodes, and those under this user's keys.
+        is_remote: the word names no state directory, even if there is one.
 
     Raises:
         ConfigError: the word can be neither an address, a directory nor a name.
@@ -263,11 +266,11 @@ async def find_running(
     """
     if which is None:
         return await discover(interfaces, credentials, swarm=swarm)
-    state_dir = state_dir_of(which, swarm, must_run=True)
+    state_dir = None if is_remote else state_dir_of(which, swarm, must_run=True)
     is_path = "/" in which or os.sep in which
     if state_dir is not None and (is_path or state_dir == Path(which) or is_running(state_dir)):
         return [Reached(credentials, [PeerAnnouncement((_address_in(state_dir),))])]
-    if ":" in which or which in ("", "localhost") or numeric_host(which) is not None:
+    if is_address(which):
         return [await _at_address(which, credentials, swarm)]
     if is_path:
         raise ConfigError(
@@ -280,6 +283,11 @@ async def find_running(
         if state_dir is None:
             raise
         raise _stopped(state_dir) from None
+
+
+def is_address(which: str) -> bool:
+    """Whether a word that names no state directory can only be meant as an address."""
+    return ":" in which or which in ("", "localhost") or numeric_host(which) is not None
 
 
 def only_swarm(found: Sequence[Reached]) -> Reached:
@@ -304,13 +312,25 @@ def only_swarm(found: Sequence[Reached]) -> Reached:
 
 async def _at_address(text: str, credentials: Credentials | None, swarm: str | None) -> Reached:
     address, scheme = address_of(text), text.rpartition("://")[0]
-    credentials = credentials or await own_keys(swarm).for_address(address, scheme)
+    if credentials is None:
+        own = own_keys(swarm)
+        credentials = await own.for_address(address, scheme)
+        if credentials is None and own.refusal:
+            await _check_open(address, own.refusal)
     if scheme == "https" and credentials is None:
         raise ConfigError(
             f"'{text}': a node that speaks https is in a closed swarm, and no key of yours "
             f"reaches it; {KEY_FIX}"
         )
     return Reached(credentials, [PeerAnnouncement((address,))])
+
+
+async def _check_open(address: str, refusal: str) -> None:
+    """Raise a desk's refusal, unless the node at an address needs no key."""
+    from p2pfl.lan.transport.status_request import request_statuses
+
+    if (await request_statuses([address]))[0].outcome != "node":
+        raise NetworkError(refusal)
 
 
 def _address_in(state_dir: Path) -> str:
@@ -369,7 +389,28 @@ async def discover(
     Raises:
         NetworkError: no node matches; the text says what was seen, and what to do.
     """
+    own = own_keys(swarm)
     seen = [one for one in await browse(BROWSE_S, interfaces) if one.addresses]
+    if credentials is None:
+        seen = await own.with_members(seen)
+    try:
+        found = await _matching(seen, own, credentials, swarm, name)
+    except NetworkError:
+        if credentials is None and (why := own.refusal or own.why_missing(seen, name)):
+            raise NetworkError(why) from None
+        raise
+    if own.refusal:
+        echo(f"warning: {own.refusal}", err=True)
+    return found
+
+
+async def _matching(
+    seen: Sequence[PeerAnnouncement],
+    own: OwnKeys,
+    credentials: Credentials | None,
+    swarm: str | None,
+    name: str | None,
+) -> list[Reached]:
     if not seen:
         raise NetworkError(
             "no node was seen; start one with `p2pfl node TASK`, give the address that it prints "
@@ -382,7 +423,6 @@ async def discover(
             f"no node '{name}' was seen, but {', '.join(names)}; give one of these, an address "
             "HOST:PORT, or a state directory"
         )
-    own = own_keys(swarm)
     groups: dict[str | None, Reached] = {}
     accepted: Credentials | None
     for one in named:

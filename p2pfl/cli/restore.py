@@ -10,9 +10,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfl.cli.costs import announce_costs
-from p2pfl.cli.models import describe_provenance, state_dir_argument
+from p2pfl.cli.models import describe_provenance
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
+from p2pfl.cli.targets import Local, Target, target_argument
 from p2pfl.core.generations import GENERATION_MAX, generation_of, steps_of
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
@@ -29,13 +30,14 @@ Examples:
   p2pfl models laptop
   p2pfl restore laptop 3fa91c
   p2pfl restore laptop initial
+  p2pfl restore 192.168.1.5:4000 best
 """
 )
-@state_dir_argument
+@target_argument
 @click.argument("model", metavar="sealed|best|shared|initial|ID")
 @json_option
 @quiet_option
-def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
+def restore(target: Target, model: str, as_json: bool, quiet: bool) -> None:
     """Continue the swarm from a model that a node has kept, or begin anew.
 
     First stop or deny the member that has spoilt the model, or it does so again. All others take
@@ -45,19 +47,22 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
 
     With --fault-model byzantine no node trusts a single one: stop them all, and restore on each.
     """
-    from p2pfl.cli.resolve import is_running, path_text
+    from p2pfl.cli.resolve import is_running
     from p2pfl.cli.restore_scores import doubts, score_entries, score_lines
     from p2pfl.core.results.listing import model_id
     from p2pfl.fleet.restore_rules import INITIAL
-    from p2pfl.storage.kept_models import list_models
 
     model = INITIAL if model.lower() == INITIAL else model
-    how = _at_running_node if is_running(state_dir) else _at_stopped_node
-    announces = model == INITIAL and how is _at_running_node and not as_json
-    costs = announce_costs(state_dir, INITIAL) if announces else []
-    restored, replaced, answer = how(state_dir, model)
+    stopped = (
+        target.state_dir if isinstance(target, Local) and not is_running(target.state_dir) else None
+    )
+    announces = model == INITIAL and stopped is None and not as_json
+    costs = announce_costs(target, INITIAL) if announces else []
+    restored, replaced, answer = (
+        _at_stopped_node(stopped, model) if stopped else _at_running_node(target, model)
+    )
     undo = replaced and model_id(replaced)
-    warnings = [] if model == INITIAL else doubts(restored, replaced, list_models(state_dir))
+    warnings = [] if model == INITIAL else doubts(restored, replaced, target.listing())
     if not costs:  # else they were announced before the restore
         warnings += answer["doubts"]
     if as_json:
@@ -74,21 +79,21 @@ def restore(state_dir: Path, model: str, as_json: bool, quiet: bool) -> None:
             else f"restored {what}"
         )
         scores = [] if model == INITIAL else score_lines(restored, replaced)
-        for line in (*scores, *_next_steps(state_dir, answer)):
+        for line in (*scores, *_next_steps(stopped, answer)):
             echo(line)
         if undo is not None:
-            echo(f"to undo this: p2pfl restore {path_text(state_dir)} {undo}")
+            echo(f"to undo this: p2pfl restore {target.word} {undo}")
     for warning in (*warnings, *_unconfirmed(answer)):
         echo(f"warning: {warning}", err=True)
 
 
 def _at_running_node(
-    state_dir: Path, model: str
+    target: Target, model: str
 ) -> tuple[Provenance, Provenance | None, Mapping[str, Any]]:
     from p2pfl.storage import provenance_text, state_files
 
     fix = "stop it, restore, and start it again"
-    answer = state_files.answer_of(state_dir / state_files.RESTORE_REQUEST, model, fix)
+    answer = target.ask(state_files.RESTORE_REQUEST, model, fix)
     texts = answer["provenances"]
     restored, replaced = (provenance_text.decode({provenance_text.KEY: one}) for one in texts)
     return restored, replaced, answer
@@ -111,9 +116,9 @@ def _at_stopped_node(
     return found.saved.provenance, replaced, {"doubts": doubts}
 
 
-def _next_steps(state_dir: Path, answer: Mapping[str, Any]) -> Iterator[str]:
-    if "told" not in answer:
-        yield f"{_how_to_go_on(state_dir)}: the other nodes then take this model over"
+def _next_steps(stopped: Path | None, answer: Mapping[str, Any]) -> Iterator[str]:
+    if stopped is not None:
+        yield f"{_how_to_go_on(stopped)}: the other nodes then take this model over"
         return
     if answer["told"]:
         yield one_line(f"taken over by {list_text(answer['told'], _SHOWN)}")

@@ -4,30 +4,21 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import click
 
-from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.costs import announce_costs
 from p2pfl.cli.options import combine, json_option, quiet_option
 from p2pfl.cli.output import echo
-from p2pfl.errors import ConfigError, StateError
-from p2pfl.support import shell
+from p2pfl.cli.targets import Local, Target, target_option
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 
 _SHOWN = 20
 
-at_option = click.option(
-    "--at",
-    metavar="NAME|STATE_DIR",
-    shell_complete=state_dirs,
-    help="A running node of this device. Default: the only one.",
-)
 _member_options = combine(
-    click.argument("member", metavar="MEMBER"), at_option, json_option, quiet_option
+    click.argument("member", metavar="MEMBER"), target_option, json_option, quiet_option
 )
 
 
@@ -39,7 +30,7 @@ Examples:
 """
 )
 @_member_options
-def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
+def retire(target: Target, member: str, as_json: bool, quiet: bool) -> None:
     """Have the swarm stop waiting for a device that has gone for good.
 
     MEMBER is its name or id, as `p2pfl status` shows them. All members learn of it, also those that
@@ -48,12 +39,11 @@ def retire(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.storage.state_files import RETIRE_REQUEST
 
-    state_dir = running_node(at)
-    costs = announce_costs(state_dir, f"retire {member}", as_json=as_json)
-    answer = ask_node(state_dir / RETIRE_REQUEST, member) | {"warnings": costs}
-    outcome = [f"{_named(answer)} is retired", *_losses(answer), *_reached(answer)]
+    costs = announce_costs(target, f"retire {member}", as_json=as_json)
+    answer = target.ask(RETIRE_REQUEST, member) | {"warnings": costs}
+    outcome = [f"{_named(answer)} is retired", *_losses(answer), *reached(answer)]
     if_unable = "so the wait goes on at {}, which may hold up seals"
-    _print(answer, outcome, _doubts(answer, if_unable), as_json=as_json, quiet=quiet)
+    report(answer, outcome, unreached(answer, if_unable), as_json=as_json, quiet=quiet)
 
 
 @click.command(
@@ -64,7 +54,7 @@ Examples:
 """
 )
 @_member_options
-def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
+def deny(target: Target, member: str, as_json: bool, quiet: bool) -> None:
     """Shut a device out of the whole swarm, until `p2pfl allow` lets it in.
 
     MEMBER is its name or id, as `p2pfl status` shows them. All members learn of it, also those that
@@ -79,24 +69,23 @@ def deny(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.storage.state_files import DENY_REQUEST
 
-    state_dir = running_node(at)
-    costs = announce_costs(state_dir, f"deny {member}", as_json=as_json)
-    answer = ask_node(state_dir / DENY_REQUEST, f"deny {member}") | {"warnings": costs}
+    costs = announce_costs(target, f"deny {member}", as_json=as_json)
+    answer = target.ask(DENY_REQUEST, f"deny {member}") | {"warnings": costs}
     outcome = [
         f"{_named(answer)} is denied; to undo this: p2pfl allow {answer['node'][:8]}",
         "what it has taught stays in the model, unless you go back with `p2pfl restore`",
         *_losses(answer),
-        *_reached(answer),
-        *_way_back_in(answer, at),
+        *reached(answer),
+        *_way_back_in(answer, target),
     ]
     if_unable = (
         "so the device can still reach the swarm's model through {}; "
         f"restart there with --deny {answer['node']}"
     )
-    doubts = list(_doubts(answer, if_unable))
+    doubts = list(unreached(answer, if_unable))
     if names := list_text(answer["cut_off"], _SHOWN):
         doubts.append(f"it was the only way to {names}; repeat the command there")
-    _print(answer, outcome, doubts, as_json=as_json, quiet=quiet)
+    report(answer, outcome, doubts, as_json=as_json, quiet=quiet)
 
 
 @click.command(
@@ -107,7 +96,7 @@ Examples:
 """
 )
 @_member_options
-def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
+def allow(target: Target, member: str, as_json: bool, quiet: bool) -> None:
     """Let a device in again that `p2pfl deny` has shut out.
 
     MEMBER is its name or id. All members learn of it, and the device reconnects by itself. It
@@ -115,27 +104,19 @@ def allow(member: str, at: str | None, as_json: bool, quiet: bool) -> None:
     """
     from p2pfl.storage.state_files import DENY_REQUEST
 
-    answer = ask_node(running_node(at) / DENY_REQUEST, f"allow {member}")
+    answer = target.ask(DENY_REQUEST, f"allow {member}")
     outcome = [f"{_named(answer)} is allowed, except by nodes that have it in their own --deny"]
     if not answer["was_denied"]:
         outcome.append("this node knew of no denial; an earlier one elsewhere is lifted too")
     if answer["spreads"]:
-        outcome += _reached(answer)
-        doubts = list(_doubts(answer, "so if {} got --deny, restart there without it"))
+        outcome += reached(answer)
+        doubts = list(unreached(answer, "so if {} got --deny, restart there without it"))
     else:
         doubts = ["no decision travels in this swarm's mode; repeat the command at each node"]
-    _print(answer, outcome, doubts, as_json=as_json, quiet=quiet)
+    report(answer, outcome, doubts, as_json=as_json, quiet=quiet)
 
 
-def ask_node(request: Path, question: str) -> dict[str, Any]:
-    """Ask the node in whose state directory `request` lies, and return its answer."""
-    from p2pfl.storage.state_files import answer_of
-
-    fix = "restart it, or give another with --at"
-    return answer_of(request, question, fix)
-
-
-def _print(
+def report(
     answer: Mapping[str, Any],
     outcome: Iterable[str],
     doubts: Iterable[str],
@@ -143,6 +124,7 @@ def _print(
     as_json: bool,
     quiet: bool,
 ) -> None:
+    """Print a node's answer to a decision, and the doubts about it on standard error."""
     if as_json:
         echo(json.dumps(answer))
         return
@@ -150,24 +132,6 @@ def _print(
         echo(one_line(line))
     for line in doubts:
         echo(one_line(line), err=True)
-
-
-def running_node(at: str | None) -> Path:
-    """Return the state directory of the running node that `--at` names, or of the only one."""
-    from p2pfl.cli.resolve import is_running, own_state_dirs, path_of, path_text
-
-    given = own_state_dirs() if at is None else [path_of(at, must_run=True)]
-    running = [one for one in given if is_running(one)]
-    if len(running) > 1:
-        paths = " or ".join(map(path_text, running))
-        raise ConfigError(f"{len(running)} nodes run on this device; give --at with {paths}")
-    if not running:
-        where = "on this device" if at is None else f"in {given[0]}"
-        raise StateError(
-            f"no node was found running {where}; give --at with the name or state directory of "
-            "a member that runs"
-        )
-    return running[0]
 
 
 def _named(answer: Mapping[str, Any]) -> str:
@@ -189,14 +153,20 @@ def _losses(answer: Mapping[str, Any]) -> Iterator[str]:
         )
 
 
-def _way_back_in(answer: Mapping[str, Any], at: str | None) -> Iterator[str]:
+def _way_back_in(answer: Mapping[str, Any], target: Target) -> Iterator[str]:
     """Say what a denial, which binds only an id, leaves open to the device."""
     match answer.get("access"):
         case "keyed":
-            where = "" if at is None else f" --at {shell.quote(at)}"
+            command = f"p2pfl lock-out {answer['node'][:8]}"
+            is_here = isinstance(target, Local)
+            how = (
+                f"`{command} --at {target.word}`"
+                if is_here
+                else f"`{command}` on a member's device"
+            )
             yield (
                 "the swarm's key still admits that device under a new id; if it is lost, change "
-                f"the key with `p2pfl lock-out {answer['node'][:8]}{where}`"
+                f"the key with {how}"
             )
         case "strict":
             yield (
@@ -207,7 +177,8 @@ def _way_back_in(answer: Mapping[str, Any], at: str | None) -> Iterator[str]:
             yield "this swarm is open, so that device can join again under a new id"
 
 
-def _reached(answer: Mapping[str, Any]) -> Iterator[str]:
+def reached(answer: Mapping[str, Any]) -> Iterator[str]:
+    """Say who has a decision, and who will get it."""
     if answer["told"]:
         yield f"confirmed by {list_text(answer['told'], _SHOWN)}"
     yield "members that are away learn of it when they return"
@@ -217,10 +188,12 @@ def _classes(classes: list[int | str]) -> str:
     return list_text([repr(one) for one in classes], _SHOWN)
 
 
-def _doubts(answer: Mapping[str, Any], if_unable: str) -> Iterator[str]:
+def unreached(
+    answer: Mapping[str, Any], if_unable: str, unable: str = "another mode"
+) -> Iterator[str]:
     """Say who may not know; `if_unable` has `{}` for the members that cannot follow."""
     if names := list_text(answer["unable"], _SHOWN):
-        yield f"another mode cannot follow, {if_unable.format(names)}"
+        yield f"{unable} cannot follow, {if_unable.format(names)}"
     if names := list_text(answer["pending"], _SHOWN):
         yield f"not yet confirmed by {names}; leave this node running, and it passes it on"
     if names := list_text(answer["indirect"], _SHOWN):

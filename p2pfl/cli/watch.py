@@ -28,7 +28,7 @@ from p2pfl.cli.options import FloatRange, require_packages
 from p2pfl.cli.output import echo
 from p2pfl.cli.resolve import credentials_for, discover, find_running, only_swarm, state_dir_of_key
 from p2pfl.cli.watch_view import Snapshot, View, clock
-from p2pfl.errors import NetworkError
+from p2pfl.errors import ConfigError, NetworkError
 from p2pfl.lan.transport.outgoing import connection_error
 from p2pfl.lan.transport.status_request import request_statuses, session
 from p2pfl.support import system
@@ -54,11 +54,20 @@ type Search = Callable[[], Awaitable[list[str]]]
 
 @click.command(
     epilog="\b\nExamples:\n  p2pfl watch\n  p2pfl watch north\n  p2pfl watch 192.168.1.5:4000\n"
+    "  p2pfl watch --join CODE    on a device that runs no node\n"
     "  p2pfl watch --swarm kitchen --key-file swarm.key\n"
     "  p2pfl watch --json | jq '.nodes[] | [.name, .accuracy]'"
 )
 @click.argument("nodes", nargs=-1, metavar="[NAME|STATE_DIR|ADDRESS]...", shell_complete=state_dirs)
 @click.option("--swarm", metavar="NAME", type=nfc, help="Watch only nodes of this swarm.")
+@click.option(
+    "--join",
+    metavar="CODE",
+    help="Make this device a desk, by a code or an invitation; needed once.",
+)
+@click.option(
+    "--name", metavar="NAME", type=nfc, help="With --join: the desk's. Default: host name."
+)
 @observer_options
 @click.option("--once", is_flag=True, help="Print one table and exit.")
 @click.option("--json", "as_json", is_flag=True, help="Print the view as one JSON object.")
@@ -74,6 +83,8 @@ type Search = Callable[[], Awaitable[list[str]]]
 def watch(
     nodes: tuple[str, ...],
     swarm: str | None,
+    join: str | None,
+    name: str | None,
     interfaces: tuple[str, ...],
     once: bool,
     as_json: bool,
@@ -86,6 +97,14 @@ def watch(
     is not a terminal, one line is printed every few seconds. Keys: q quits, ? shows help. Nodes of
     a closed swarm reply only if you have its key on this device, or give it.
     """
+    if join is not None:
+        from p2pfl.cli.desk import join_as_desk
+
+        if any(value is not None for value in keys.values()):
+            raise ConfigError("--join brings the key; leave out any other key, and --cert")
+        swarm = join_as_desk(join, name, nodes, interfaces, swarm).swarm
+    elif name is not None:
+        raise ConfigError("--name names a new desk; add --join CODE, or leave it out")
     credentials = credentials_for(next(iter(nodes), None), swarm, **keys)
     candidates: list[str] = []
     for which in nodes:
@@ -207,7 +226,8 @@ async def follow(
                 swarm, node = view.swarm, f"{view.label()} ({address})"
                 if keys and await _has_key_changed(keys, tag, swarm, address):
                     while keys.credentials.tag == tag:
-                        yield Snapshot(view, f"{node} {OTHER_KEY}; {_NEW_KEY_FIX}", is_live=False)
+                        why = keys.refusal or f"{node} {OTHER_KEY}; {_NEW_KEY_FIX}"
+                        yield Snapshot(view, why, is_live=False)
                         await asyncio.sleep(RETRY_S)
                         await keys.renew(swarm)
                     lost, lost_node = f", under the new key {keys.credentials.tag}", ""
@@ -229,13 +249,13 @@ async def follow(
 async def _has_key_changed(keys: KeyFollower, tag: str, swarm: str, address: str) -> bool:
     """Whether the key with this tag was replaced, on this device or at the node of an address."""
     await keys.renew(swarm)
-    if keys.credentials.tag != tag:
+    if keys.credentials.tag != tag or keys.refusal:
         return True
     (reply,) = await request_statuses([address], keys.credentials)
     if reply.outcome != "foreign" or keys.credentials.is_strict:
         return False
     await asyncio.sleep(RETRY_S)  # a node of this device is about to store the key
-    await keys.renew(swarm)
+    await keys.renew(swarm, address)
     return True
 
 
@@ -285,7 +305,7 @@ async def _views(
                             raise NetworkError(f"it is in swarm '{latest.swarm}'")
                         if keys:
                             await keys.renew(latest.swarm)
-                            if keys.credentials.tag != tag:
+                            if keys.credentials.tag != tag or keys.refusal:
                                 raise NetworkError("the swarm has a new key")
                         view = latest
                         yield view

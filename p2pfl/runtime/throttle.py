@@ -117,6 +117,11 @@ class Throttle:
         """Whether a rate limit is set."""
         return self._bucket is not None
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the quiet hours are in force."""
+        return self._quiet_s(self._clock()) > 0
+
     # --- the LAN --------------------------------------------------------------------------------
 
     def _pause_s(self) -> float:

@@ -101,9 +101,22 @@ class CheckpointFile(StoredModel):
 
     def write_as(self, file: BinaryIO, saved: Checkpoint, more: Mapping[str, str]) -> None:
         """Write `saved` with the metadata of this file, and `more`; raises as `write`."""
+        write(file, *self._content_as(saved, more))
+
+    def chunks_as(self, saved: Checkpoint, more: Mapping[str, str]) -> Iterator[bytes]:
+        """Return the bytes of `write_as` for a stream, which needs their checksum beforehand."""
+        content, digest = self._content_as(saved, more), blake2b(digest_size=16)
+        for chunk in _file_chunks(*content):
+            digest.update(chunk)
+        found = _file_chunks(*content)
+        return chain([next(found).replace(_ZERO_CHECKSUM, digest.hexdigest().encode(), 1)], found)
+
+    def _content_as(
+        self, saved: Checkpoint, more: Mapping[str, str]
+    ) -> tuple[State, dict[str, str]]:
         outdated = ("blake2b", "peers", KEPT_AS, CHOSEN_AS, *_OF_ONE_MODEL)
         about = {name: text for name, text in self.about.items() if name not in outdated}
-        write(file, *_content(self.layout, saved, {**about, **more}))
+        return _content(self.layout, saved, {**about, **more})
 
     def check_model(self, layout: Layout) -> None:
         """Check that a node with this layout can continue from the checkpoint.
@@ -338,14 +351,19 @@ def write(file: BinaryIO, arrays: State, about: Mapping[str, str]) -> None:
     Raises:
         OSError: it could not be written.
     """
-    kinds = {name: (_DTYPE_NAMES.get(a.dtype, "F32"), a.shape) for name, a in arrays.items()}
-    data = (_chunks(array, kinds[name][0]) for name, array in arrays.items())
     digest = blake2b(digest_size=16)
-    for chunk in chain([_header(about, kinds)], *data):
+    for chunk in _file_chunks(arrays, about):
         digest.update(chunk)
         file.write(chunk)
     file.seek(_CHECKSUM_SLICE.start)
     file.write(digest.hexdigest().encode())
+
+
+def _file_chunks(arrays: State, about: Mapping[str, str]) -> Iterator[bytes]:
+    """Return the bytes of a file, with zeros in place of the checksum."""
+    kinds = {name: (_DTYPE_NAMES.get(a.dtype, "F32"), a.shape) for name, a in arrays.items()}
+    data = (_chunks(array, kinds[name][0]) for name, array in arrays.items())
+    return chain([_header(about, kinds)], *data)
 
 
 def _header(about: Mapping[str, str], kinds: Mapping[str, tuple[str, tuple[int, ...]]]) -> bytes:

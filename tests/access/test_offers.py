@@ -128,7 +128,6 @@ async def test_a_node_without_the_new_key_gets_in_as_its_warning_says(devices):
     at = "--at", devices.paths["anna"]
     said = await typed(*offered(await typed("deny", "laptop", *at), "lock-out"))
     await typed("allow", "laptop", *at)
-    await typed(*offered(said, "retire"), "laptop", *at)
     invitation = await typed(*offered(said, "invite"), devices.paths["anna"])
     assert codes.read_join(invitation).key == devices.ring("anna").key != KEY
     await devices.start("late", "anna", on="late")

@@ -97,7 +97,7 @@ async def test_without_a_match_the_error_lists_what_was_seen(
     assert "`p2pfl doctor`" in await discovered(monkeypatch, [])
     assert await discovered(monkeypatch, [KEYED, KEYED]) == (
         f"only nodes of closed swarms were seen ({KEYED}), and you have no key; pair this device "
-        "(`p2pfl pair` at a member, then `p2pfl node --join CODE` here), or give --key-file FILE, "
+        "(`p2pfl pair` at a member, then `p2pfl watch --join CODE` here), or give --key-file FILE, "
         "or in a strict swarm --cert FILE --state-dir DIR"
     )
     expected = "no node of this swarm was seen, only nodes of 'kitchen'"

@@ -105,6 +105,14 @@ async def test_an_operator_follows_the_page(tmp_path, monkeypatch):
         # a fall is measured from the usual score, which a few good evaluations do not raise
         await anna.until(lambda _: np.median([e.accuracy for e in anna.events(Evaluated)]) > 0.8)
 
+        code = json.loads(await at.type("p2pfl pair --at anna --json"))["code"]
+        joining = at.next("p2pfl watch --join").replace("CODE", code)
+        assert "3 nodes" in await at.type(f"{joining} --once --interface lo", "office")
+        assert "wrote" in await at.type(f"{at.next('p2pfl export')} --interface lo", "office")
+        assert "confirmed by" in await at.type(at.next("p2pfl rate 0.01"))
+        await clara.until(lambda now: now["learning_rate"] < 0.02)
+        await at.type(at.next("p2pfl rate reset"))
+
         at.give_samples("clara", shift=1)
         await anna.until(lambda now: now["score_fell"])
         assert "confirmed by boris" in await at.type(at.next("p2pfl deny"))

@@ -316,6 +316,11 @@ class NodeKey:
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
+    def of_secret(cls, secret: bytes) -> NodeKey:
+        """Return the key that 32 random bytes stand for."""
+        return cls(Ed25519PrivateKey.from_private_bytes(secret))
+
+    @classmethod
     def load(cls, path: Path) -> NodeKey:
         """Load a key from a PEM file.
 
