@@ -171,15 +171,14 @@ class StepController:
     with a single step, to measure.
 
     Attributes:
-        target_s: T_target, which the node's pace sets.
+        target_s, steps_max: T_target and K_max, which the node's pace sets.
     """
 
     def __init__(self, config: TrainConfig) -> None:
-        self._config = config
         self._step_s: float | None = None
         self._is_cold = True
         self._stalls = StallFilter()
-        self.target_s = config.cycle_target_s
+        self.target_s, self.steps_max = config.cycle_target_s, config.steps_max
 
     @property
     def steps(self) -> int:
@@ -187,7 +186,7 @@ class StepController:
         if self._step_s is None:
             return 1
         fitting = self.target_s / max(self._step_s, 1e-9)
-        return int(min(max(round(fitting), 1), self._config.steps_max))
+        return int(min(max(round(fitting), 1), self.steps_max))
 
     def record_cycle(self, steps: int, seconds: float) -> None:
         """Record a cycle's duration; the second measurement replaces the first, a cold start."""

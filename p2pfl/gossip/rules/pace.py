@@ -95,7 +95,7 @@ class Pace:
         self._may_refuse = config.fault_model != "byzantine"
         self._controller = StepController(train)
         self._costs = deque([0.0], _KEPT)
-        self._spent_before = self._answered = 0.0
+        self._spent_before = self._handed_over_s = self._answered = 0.0
         self._processor_share = 1.0
         self._began = self._exchanged_at = -math.inf
         self._planned_s = 0.0
@@ -104,24 +104,28 @@ class Pace:
 
     def begin_cycle(self, now: float, *, was_called: bool = False) -> int:
         """Plan a cycle, and return K; for a loop that is only a limit."""
-        train, cost_s = self._train, median_low(self._costs)
+        train, cost_s = self._train, self.cost_s
         training_s, by_line_s, alone_s = self._usual_s, 0.0, self._usual_s
         self._least_s, steps_max = self.floor_s, self._steps_max
+        has_free_steps = not self._is_loop and train.is_auto("steps_max")
         if self.often_s and self._is_free:
             self._least_s = min(self.floor_s, max(self.often_s, cost_s / SHARE))
             training_s = max(self.often_s - cost_s, 0.0)
-            if not self._is_loop and train.is_auto("steps_max"):  # as many steps a second
+            if has_free_steps:  # as many steps a second
                 steps_max = max(round(steps_max * self._least_s / self.floor_s), 1)
         if train.is_auto("cycle_target_s"):
             training_s = max(training_s, cost_s / SHARE - cost_s)
+            if has_free_steps:  # likewise, or a fast device would wait for the processor
+                longer = cost_s / SHARE / max(self.floor_s, self._usual_s)
+                steps_max = max(steps_max, round(self._steps_max * longer))
             idle_s = min(cost_s / _IDLE_SHARE, _IDLE_MAX_S)
             by_line_s, alone_s = min(self.line_s, idle_s), max(idle_s, _IDLE_MIN_S)
         steps_s = min(max(training_s, self.step_s), steps_max * self.step_s)
         self._began, self._planned_s = now, max(steps_s + cost_s, self._least_s)
         training_s = max(training_s, by_line_s) * (_AFTER_CALL if was_called else 1)
         if not self._is_loop:
-            self._controller.target_s = training_s
-            return min(self._controller.steps, steps_max)
+            self._controller.target_s, self._controller.steps_max = training_s, steps_max
+            return self._controller.steps
         if self._cues is not None:
             least_s = min(self._least_s, training_s) if self._is_free else self._least_s
             self._cues.plan = LoopPlan(least_s, training_s, alone_s)
@@ -134,6 +138,9 @@ class Pace:
             queued_s: the part of their `seconds` in which the node did not run. It is no
                 training: shorter cycles would only add to the load.
         """
+        if self._cues is not None and not self._is_loop:  # a task hands over within its call
+            seconds = max(seconds - (self._cues.work.seconds - self._handed_over_s), 0.0)
+            self._handed_over_s = self._cues.work.seconds
         trained_s = max(seconds - queued_s, 0.0)
         self._controller.record_cycle(steps, trained_s)
         self.step_s = seconds / steps
@@ -143,6 +150,11 @@ class Pace:
         self._costs.append(spent_s * min((1 + _FREE_ANSWERS) / (1 + self._answered), 1))
         self._spent_before += spent_s
         self._answered = 0.0
+
+    @property
+    def cost_s(self) -> float:
+        """That of a usual cycle."""
+        return median_low(self._costs)
 
     @property
     def least_cycle_s(self) -> float:
@@ -178,7 +190,7 @@ class Pace:
         """Whether a further exchange fits into a cycle that the budget need not lengthen."""
         shortest_s = max(self._usual_s, self.floor_s, self.step_s)
         # its peers do likewise, so the node will also answer one more
-        cost_s = median_low(self._costs) + 2 * self._spent_s
+        cost_s = self.cost_s + 2 * self._spent_s
         return cost_s <= SHARE * self._processor_share * shortest_s
 
     # --- those of peers ---------------------------------------------------------------------------

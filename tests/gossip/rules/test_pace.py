@@ -16,7 +16,7 @@ def paced(costs_s, *, is_loop=False, **train):
     for cost_s in costs_s:
         pace.work.seconds += cost_s / 2
         cues.work.seconds += cost_s / 2
-        pace.end_cycle(10, 10 * STEP_S)
+        pace.end_cycle(10, 10 * STEP_S + (0 if is_loop else cost_s / 2))  # a task's hand-over
     return pace, cues
 
 
@@ -43,7 +43,12 @@ def test_keys_that_are_set_take_precedence():
     assert plan(costly, cycle_target_s=0.3).training_s == 0.3
     assert plan(costly, cycle_min_s=99).least_s == 99
     assert steps(costly, steps_max=7) == steps(costly, steps_max=7, is_loop=True) == 7
-    assert steps(costly) == 20 < steps(costly, is_loop=True)
+
+
+def test_a_task_takes_more_than_twenty_steps_only_where_its_cost_lengthens_the_cycle():
+    assert steps([0.0] * 5, cycle_target_s=9) == 20
+    assert steps([0.02] * 5) == 10
+    assert steps([3.0] * 5) == 1200
 
 
 @pytest.mark.parametrize("before", [0, 1, 9])
