@@ -25,6 +25,7 @@ from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.events import Event
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
+from p2pfl.core.parameters.arrays import HOST, Arrays
 from p2pfl.core.parameters.settings import Settings
 from p2pfl.core.results.experiment import Experiment, Split
 from p2pfl.core.results.listing import Listed, Listing
@@ -67,7 +68,7 @@ class Update:
         steps: local steps taken, >= 1.
         loss: mean training loss over these steps; NaN if it is not known.
         learning_rate: eta, needed to convert movement into momentum.
-        movement: stands for an empty `delta`, if a loop lets the node read its model instead.
+        movement: stands for an empty `delta`, if the node is to read the trained weights instead.
         pushed: the multiple of the momentum that was subtracted, if not `learning_rate` x `steps`.
     """
 
@@ -354,6 +355,13 @@ class Learner(Protocol):
             LearnerError: loss or weights became non-finite.
         """
         ...
+
+    def arrays(self) -> Arrays:
+        """Return where gossip is to compute; a lean learner is asked after each of its updates.
+
+        From then on, its `step` gets weights and momentum there, and returns a `movement`.
+        """
+        return HOST
 
     def evaluate(self, weights: Vector) -> Evaluation:
         """Evaluate `weights`, (d,) float32 read-only, on the test data."""

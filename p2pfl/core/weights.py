@@ -5,6 +5,9 @@ model changes them in place, and it says so with `Weights.on_written`.
 
 A replacement starts a new *lineage*, and leaves the old array as it is. So work that is under way
 ends on the weights that it began with, and can tell by the lineage that its result is void.
+
+Gossip may place the values on the model's device. Reading them then costs a download whenever they
+have changed, so nothing that runs in each cycle or for each status may do that.
 """
 
 from __future__ import annotations
@@ -12,7 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 
-from p2pfl.core.parameters import Vector, read_only
+from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays, Placed
 from p2pfl.core.wire.messages import AGE_MAX
 
 
@@ -58,28 +62,33 @@ class Weights:
         self.lineage = self.version = 0
         self.before_replacement: list[Callable[[int, Cause], None]] = []
         self.after_replacement: list[Callable[[Cause], None]] = []
-        self.move_to(values)
+        self._placed = Placed(values, HOST)
 
     @property
     def size(self) -> int:
         """The number of values, d."""
-        return self._values.size
+        return len(self._placed.values)
 
     @property
     def nbytes(self) -> int:
         """The memory that the values take."""
-        return self._values.nbytes
+        return 4 * self.size
+
+    @property
+    def arrays(self) -> Arrays:
+        """Where `writable` lies."""
+        return self._placed.arrays
 
     def read(self) -> Vector:
         """Return a read-only view of the values, (d,) float32; copy what you want to keep.
 
-        The view follows changes in place. It is the same object until the array is another one.
+        The view may follow changes in place. It is the same object until the array is another one.
         """
-        return self._view
+        return self._placed.read()
 
     def copy(self) -> Vector:
         """Return the values as they are now, (d,) float32."""
-        return self._values.copy()
+        return self.read().copy()
 
     def replace(self, values: Vector, age: int, cause: Cause) -> None:
         """Start a new lineage with these values, (d,) float32, which are owned from now on."""
@@ -94,17 +103,22 @@ class Weights:
 
     # --- for the mode that trains the model -------------------------------------------------------
 
-    def writable(self) -> Vector:
+    def writable(self) -> Array:
         """Return the array itself, (d,) float32, to be changed in place."""
-        return self._values
+        return self._placed.values
 
     def on_written(self) -> None:
         """Take note that the values or their age have changed, so that earlier copies are old."""
         self.version += 1
+        self._placed.on_written()
+
+    def place_on(self, arrays: Arrays) -> None:
+        """Go on with the same values where these arrays compute; no work may be changing them."""
+        self._placed = self._placed.placed_on(arrays)
 
     def move_to(self, values: Vector) -> None:
         """Go on with the same lineage in another array, (d,) float32, and leave the old one."""
-        self._values, self._view = values, read_only(values)
+        self._placed = Placed(values, self.arrays)
 
     def begin_lineage(self) -> None:
         """Take note that unrelated values were written in place of the earlier ones."""

@@ -144,7 +144,7 @@ class Restoring:
     def _unmixed_steps(self) -> int:
         """Return the steps that the model has taken without the swarm; 0 if it never has mixed."""
         state = self._state
-        if state.mean.weights is None:
+        if not state.mean.exists:
             return 0
         return steps_of(state.age) - max(steps_of(state.mean.age), self._caught_up_to)
 

@@ -29,7 +29,8 @@ class GossipBridge:
         """End gossip's cycles, and return the weights that the run changes from now on."""
         self._state.end_training()
         self._node.calls.end_cycle()
-        return self._weights.writable()
+        weights: Vector = self._weights.writable()
+        return weights
 
     # --- guests ----------------------------------------------------------------------------------
 

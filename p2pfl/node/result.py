@@ -45,5 +45,5 @@ class Result:
 
 def without_kept_models(state: GossipState) -> Result:
     """Return the result of a node that has only its mean and its own model."""
-    latest = Provenance(0.0, state.age, has_mean=state.swarm_model() is not state.weights.read())
+    latest = Provenance(0.0, state.age, has_mean=state.has_mean)
     return Result(*Listing([]).choose(Unsealed(latest)), state.swarm_model)

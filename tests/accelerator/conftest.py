@@ -17,8 +17,9 @@ def device():
     """The GPU, or the stand-in, which lacks float64 unless a test says otherwise."""
     device = Gpu() if IS_REAL else install()
     device.has_float64 = False
-    device.missing = ()
-    return device
+    device.missing, device.races = (), []
+    yield device
+    assert not device.races
 
 
 @pytest.fixture

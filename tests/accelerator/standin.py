@@ -2,7 +2,7 @@
 
 After `install()`, `torch.accelerator` finds the device "standin". Its tensors are in the CPU's
 memory, and the CPU's kernels compute on them. Like a GPU, it refuses `.numpy()` and operands on two
-devices, and draws from a generator of its own. It has CUDA's rules for graphs and side streams,
+devices, and draws from a generator of its own. It has CUDA's rules for graphs and streams,
 and cuDNN's for recurrent layers. It has no queue, no memory limit and no rounding of its own, so it
 shows nothing about speed, memory or a real device's kernels.
 
@@ -11,6 +11,7 @@ torch cannot remove a device, so only a process that is meant to have it may ins
 
 import ctypes
 import threading
+import time
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -42,12 +43,25 @@ class Usage:
         bytes_up, bytes_down: copied to it, and from it.
         waits: how often the host needed a result, for which a GPU would empty its queue.
         threads: the names of those that have used it, without autograd's own.
+        kernel_s: the CPU time of its kernels, and of this class's own work around them.
     """
 
     bytes_up: int = 0
     bytes_down: int = 0
     waits: int = 0
     threads: set = field(default_factory=set)
+    kernel_s: float = 0.0
+
+
+class Stream:
+    """Knows what it has waited for: `seen` has, for each stream, a count of its kernels."""
+
+    def __init__(self, device=None, priority=0):
+        self.seen = {self: 1}
+
+    def wait_stream(self, other):
+        for stream, count in list(other.seen.items()):
+            self.seen[stream] = max(self.seen.get(stream, 0), count)
 
 
 class StandIn(backend_registration._DummyBackendModule):
@@ -56,16 +70,47 @@ class StandIn(backend_registration._DummyBackendModule):
     Attributes:
         has_float64: False refuses that type, as Apple's MPS does.
         missing: the names of operators that it has no kernel for.
+        races: those of kernels whose operands another stream may not have finished with.
     """
 
     def __init__(self):
         self.has_float64 = True
         self.missing = ()
+        self.races = []
         self._generator = torch.Generator()
         self._generator.seed()
         self._usages = []
         self._tape = self._before_capture = None
         self._on_side_stream = self._busy_thread = None
+        self._default_stream, self._of_thread = Stream(), threading.local()
+        self._done = Stream()
+
+    Stream = Stream
+
+    def current_stream(self, device=None):
+        return getattr(self._of_thread, "stream", self._default_stream)
+
+    @contextmanager
+    def stream(self, stream):
+        before, self._of_thread.stream = self.current_stream(), stream
+        try:
+            yield
+        finally:
+            self._of_thread.stream = before
+
+    def _order(self, name, read, written):
+        """Note a kernel on the present stream, and whether it is one of the `races`."""
+        stream = self.current_stream()
+        count = stream.seen[stream] = stream.seen[stream] + 1
+        for tensor, writes in (*((one, False) for one in read), *((one, True) for one in written)):
+            if tensor.is_cpu:
+                continue
+            uses = tensor.untyped_storage().__dict__.setdefault("uses", {})
+            for (other, has_written), at in list(uses.items()):
+                is_over = at <= max(stream.seen.get(other, 0), self._done.seen.get(other, 0))
+                if (writes or has_written) and not is_over:
+                    self.races.append(name)
+            uses[stream, writes] = count
 
     @contextmanager
     def counting(self):
@@ -134,9 +179,9 @@ class StandIn(backend_registration._DummyBackendModule):
 
     def register_kernels(self):
         every, aten = self._libraries = [torch.library.Library(n, "IMPL") for n in ("_", "aten")]
-        every.fallback(self._kernel, "PrivateUse1")
+        every.fallback(partial(self._timed, self._kernel), "PrivateUse1")
         every.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
-        aten.impl("_copy_from", self._copy, "PrivateUse1")
+        aten.impl("_copy_from", partial(self._timed, self._copy), "PrivateUse1")
         for name in _WITHOUT_FALLBACK:
             operator = getattr(torch.ops.aten, name).default
             aten.impl(name, partial(self._kernel, operator), "PrivateUse1")
@@ -156,6 +201,8 @@ class StandIn(backend_registration._DummyBackendModule):
             if self._busy_thread not in (None, thread):
                 raise RuntimeError(f"{thread.name} overtakes the work of {self._busy_thread.name}")
             self._busy_thread = None if waits else thread
+        if waits:
+            self._done.wait_stream(self.current_stream())
         for usage in self._usages:
             usage.bytes_up += up
             usage.bytes_down += down
@@ -163,8 +210,20 @@ class StandIn(backend_registration._DummyBackendModule):
             if torch._C._current_graph_task_id() < 0:
                 usage.threads.add(threading.current_thread().name)
 
+    def _timed(self, kernel, /, *args, **kwargs):
+        if getattr(self._of_thread, "is_timed", False) or not self._usages:
+            return kernel(*args, **kwargs)
+        began, self._of_thread.is_timed = time.thread_time(), True
+        try:
+            return kernel(*args, **kwargs)
+        finally:
+            self._of_thread.is_timed = False
+            for usage in self._usages:
+                usage.kernel_s += time.thread_time() - began
+
     def _copy(self, source, target, non_blocking=False):
         up, down = target.nbytes * source.is_cpu, source.nbytes * target.is_cpu
+        self._order("copy", [source], [target])
         self._count(up=up, down=down, waits=target.is_cpu)
         self._run(torch.Tensor.copy_, _alias(target, _DLPACK_CPU), _alias(source, _DLPACK_CPU))
         return target
@@ -184,7 +243,8 @@ class StandIn(backend_registration._DummyBackendModule):
         operands = _tensors_in((args, kwargs))
         self._check(operator._opname, operands)
         up = sum(one.nbytes for one in operands if one.is_cpu and one.ndim)
-        self._count(up=up, waits=_makes_host_wait(operator))
+        self._order(operator._opname, operands, _written(operator, args, kwargs))
+        self._count(up=up, waits=_makes_host_wait(operator) and "output_size" not in kwargs)
         originals = {}
 
         def to_host(value):
@@ -210,6 +270,8 @@ class StandIn(backend_registration._DummyBackendModule):
 
         args, kwargs = tree_map(to_host, (args, kwargs))
         is_random = torch.Tag.nondeterministic_seeded in operator.tags
+        if operator._opname.startswith("bitwise_"):  # a number arrives in place of its tensor
+            operator = operator.overloadpacket
         with self._drawing() if is_random else nullcontext():
             return tree_map_only(torch.Tensor, to_device, self._run(operator, *args, **kwargs))
 
@@ -245,6 +307,12 @@ def install():
 
 def _tensors_in(tree):
     return [one for one in tree_leaves(tree) if isinstance(one, torch.Tensor)]
+
+
+def _written(operator, args, kwargs):
+    given = dict(zip((one.name for one in operator._schema.arguments), args, strict=False)) | kwargs
+    changed = (one for one in operator._schema.arguments if one.is_write)
+    return _tensors_in([given.get(one.name) for one in changed])
 
 
 def _rnn(inputs, hidden, weights, has_biases, layers, dropout, is_training, *options):

@@ -23,6 +23,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.codecs import near
 from p2pfl.core.parameters import CHUNK, Vector, chunks, is_finite
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.errors import ConfigError, RuleError
 from p2pfl.support.frozen import frozen
@@ -32,7 +33,7 @@ Bytes = NDArray[np.uint8]
 
 INT8_BLOCK = 256
 _INT8 = np.dtype([("scale", "<f4"), ("q", "i1", (INT8_BLOCK,))])
-_INT8_MAX_SCALE = np.finfo(np.float32).max / np.float32(128)
+_INT8_MAX_SCALE = float(np.finfo(np.float32).max) / 128
 """Largest scale whose 127-fold is surely finite; the top 1/128 of float32's range is clipped."""
 
 
@@ -148,18 +149,22 @@ def _finite_float16(data: Bytes) -> bool:
     return is_finite(_decode_float16(data, 0))
 
 
-def _encode_int8(values: Vector, rng: np.random.Generator, out: Bytes) -> None:
-    blocks = out.view(_INT8)
-    whole = np.zeros(blocks.size * INT8_BLOCK, np.float32)
-    whole[: values.size] = values
+def encode_int8(
+    values: Array, rng: np.random.Generator | None, out: Bytes, arrays: Arrays = HOST
+) -> None:
+    """Encode (n,) values; without `rng` they are rounded to the nearest, and may lie anywhere."""
+    blocks, xp = out.view(_INT8), arrays.xp
+    whole = arrays.zeros(blocks.size * INT8_BLOCK)
+    whole[: len(values)] = values
     table = whole.reshape(-1, INT8_BLOCK)
-    scale = np.minimum(np.abs(table).max(axis=1) / np.float32(127), _INT8_MAX_SCALE)
-    table /= np.where(scale > 0, scale, np.float32(1))[:, None]
-    table += rng.random(table.shape, dtype=np.float32)
-    np.floor(table, out=table)
+    scale = xp.amax(xp.abs(table), axis=1) / 127
+    scale = xp.where(scale > _INT8_MAX_SCALE, _INT8_MAX_SCALE, scale)
+    table /= xp.where(scale > 0, scale, 1)[:, None]
+    table += 0.5 if rng is None else rng.random(table.shape, dtype=np.float32)
+    xp.floor(table, out=table)
     # rounding up at the very edge of the scale must not wrap around to -128
-    blocks["q"] = np.clip(table, -127, 127, out=table)
-    blocks["scale"] = scale
+    codes = arrays.cast(xp.clip(table, -127, 127, out=table), xp.int8)
+    blocks["q"], blocks["scale"] = arrays.get_all([codes, scale])
 
 
 def _decode_int8(data: Bytes, size: int) -> Vector:
@@ -193,7 +198,7 @@ CODECS.add("float32", Codec(1, 4, _encode_float32, _decode_float32, _finite_floa
 CODECS.add("float16", Codec(1, 2, _encode_float16, _decode_float16, _finite_float16, chunk=1 << 15))
 CODECS.add(
     "int8",
-    Codec(INT8_BLOCK, _INT8.itemsize, _encode_int8, _decode_int8, _finite_int8, chunk=1 << 15),
+    Codec(INT8_BLOCK, _INT8.itemsize, encode_int8, _decode_int8, _finite_int8, chunk=1 << 15),
 )
 
 

@@ -7,6 +7,8 @@ The flow is rounded to -z, 0 or z, and both ends apply exactly that. What it mis
 as a difference next time, so no error is stored. Blocks are rotated first, by signs and a
 Hadamard matrix, so that no value sticks out. Each request draws its signs anew: in a fixed basis,
 flows would remove all of a difference but its largest values.
+
+Values may lie on a device (`core/parameters/arrays.py`), and blocks are always on the host.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.parameters.parts import BLOCK, bitmap_of, unit_of, units_in
 
 type Blocks = NDArray[Any]
@@ -44,69 +47,84 @@ CARRIED = 0.81
 """That share: a ternary flow of weight c moves a model as far as an exact one of weight 0.81 c."""
 
 _RANGES = (2.0 ** ((np.arange(256) - 180) / 4)).astype(np.float32)
-_FACTORS = np.frombuffer(shake_128(b"p2pfl near").digest(4 * BLOCK), "<u4") | np.uint32(1)
+_STEPS = _RANGES[:, None] / np.float32(STEPS_PER_RANGE)
+_FACTORS = np.frombuffer(shake_128(b"p2pfl near").digest(4 * BLOCK), "<i4") | np.int32(1)
 _SIGNS = sliding_window_view(np.where(np.tile(_FACTORS, 2) & 2, 1, -1).astype(np.float32), BLOCK)
 _HADAMARD = (reduce(np.kron, [np.array([[1, 1], [1, -1]])] * 4) / 4).astype(np.float32)
 _POWERS = 3 ** np.arange(5, dtype=np.uint8)
 _TRITS = np.array([0, 1, -1], np.float32)[np.arange(256)[:, None] // _POWERS % 3]
 
 
-def rotated(values: Vector, basis: int | Blocks) -> Blocks:
+def rotated(values: Array, basis: int | Blocks, arrays: Arrays = HOST) -> Array:
     """(n,) values as (blocks, 256) in the rotated basis; the last block is padded with zeros."""
-    padded = np.concatenate([values, np.zeros(-values.size % BLOCK, np.float32)])
-    return _hadamard(padded.reshape(-1, BLOCK) * _SIGNS[basis])
+    if missing := -len(values) % BLOCK:
+        values = arrays.xp.concatenate([values, arrays.zeros(missing)])
+    return _hadamard(values.reshape(-1, BLOCK) * arrays.look_up(_SIGNS, basis), arrays)
 
 
-def encode_request(values: Vector, ranges: Vector, rng: np.random.Generator, out: Blocks) -> None:
+def encode_request(
+    values: Array, ranges: Vector, rng: np.random.Generator, out: Blocks, arrays: Arrays = HOST
+) -> None:
     """Encode (n,) values into `REQUEST` blocks, for differences within their (blocks,) ranges."""
+    xp = arrays.xp
     out["basis"] = basis = int(rng.integers(256))
     with np.errstate(all="ignore"):
-        ours = rotated(values, basis)
-        # float32 cannot resolve a finer grid
-        out["range"] = _code(np.maximum(ranges, np.abs(ours).max(axis=1) * 2.0**-16))
-        places = np.rint(ours / _steps(out)).astype(np.int32)
-    out["check"] = _checksum(places)
-    out["low"] = places[:, ::2] & 15 | (places[:, 1::2] & 15) << 4
+        ours = rotated(values, basis, arrays)
+        finest = xp.amax(xp.abs(ours), axis=1) * 2.0**-16  # float32 cannot resolve a finer grid
+        codes = _code(xp.maximum(arrays.put(ranges), finest), arrays)
+        places = arrays.cast((ours / arrays.constant(_STEPS)[codes]).round(), xp.int32)
+    low = arrays.cast(places[:, ::2] & 15 | (places[:, 1::2] & 15) << 4, xp.uint8)
+    out["range"], out["check"], out["low"] = arrays.get_all([codes, _checksum(places, arrays), low])
 
 
-def differences(request: Blocks, values: Vector) -> tuple[Blocks, NDArray[np.bool_]]:
+def differences(request: Blocks, values: Array, arrays: Arrays = HOST) -> tuple[Array, Array]:
     """The sender's rotated values minus ours, and which blocks were in range; others are zero."""
-    low = np.stack([request["low"] & 15, request["low"] >> 4], axis=2).reshape(-1, BLOCK)
+    xp, packed = arrays.xp, arrays.put(request["low"])
+    low = xp.stack([packed & 15, packed >> 4], axis=2).reshape(-1, BLOCK)
+    steps, check = arrays.put(_STEPS[request["range"]]), arrays.put(request["check"].astype("i4"))
     with np.errstate(all="ignore"):
-        ours = rotated(values, request["basis"]) / _steps(request)
-        places = np.rint((ours - low) / 16) * 16 + low
-        is_near = _checksum(places.astype(np.int32)) == request["check"]
-        is_near &= np.abs(ours).max(axis=1) < 2**22
-        return np.where(is_near[:, None], (places - ours) * _steps(request), 0), is_near
+        ours = rotated(values, request["basis"], arrays) / steps
+        places = ((ours - low) / 16).round() * 16 + low
+        is_near = _checksum(arrays.cast(places, xp.int32), arrays) == check
+        is_near &= xp.amax(xp.abs(ours), axis=1) < 2**22
+        return xp.where(is_near[:, None], (places - ours) * steps, 0), is_near
 
 
-def encode_reply(request: Blocks, values: Vector, weight: float, out: Blocks) -> NDArray[np.bool_]:
+def encode_reply(
+    request: Blocks, values: Array, weight: float, out: Blocks, arrays: Arrays = HOST
+) -> NDArray[np.bool_]:
     """Encode weight x (the sender's values - our (n,) values) into `REPLY` blocks.
 
     Returns:
         Which blocks were in range.
     """
-    found, is_near = differences(request, values)
-    sizes, power = np.abs(found), np.square(found).mean(axis=1, keepdims=True)
-    is_sent = sizes > _THRESHOLD * np.sqrt(power)
-    z = (sizes * is_sent).sum(axis=1) / np.maximum(is_sent.sum(axis=1), 1)  # least squares
+    xp = arrays.xp
+    found, is_near = differences(request, values, arrays)
+    sizes, power = xp.abs(found), xp.square(found).mean(axis=1, keepdims=True)
+    is_sent = sizes > _THRESHOLD * xp.sqrt(power)
+    z = (sizes * is_sent).sum(axis=1) / xp.clip(is_sent.sum(axis=1), 1, None)  # least squares
+    trits = xp.zeros((len(found), 260), dtype=xp.uint8, device=arrays.device)
+    trits[:, :BLOCK] = is_sent.view(xp.uint8) << (found < 0).view(xp.uint8)
+    packed = trits[:, 4::5]
+    for place in (3, 2, 1, 0):
+        packed = packed * 3 + trits[:, place::5]
+    of_blocks = z, power, xp.amax(sizes, axis=1), is_near, packed
+    z, power, largest, is_near, out["trits"] = arrays.get_all(of_blocks)
     # the share that is not the request's rounding error; else a wide range would add noise
-    signal = 1 - np.square(_steps(request)) / 12 / np.maximum(power.astype(float), 1e-60)
+    signal = 1 - np.square(_STEPS[request["range"]]) / 12 / np.maximum(power.astype(float), 1e-60)
     out["z"] = (weight * z * signal[:, 0].clip(0)).astype(np.float32).view(np.uint32) >> 16
-    trits = np.zeros((len(found), 260), np.uint8)
-    trits[:, :BLOCK] = is_sent.view(np.uint8) << (found < 0)
     out["basis"] = request["basis"]
-    out["trits"] = trits.reshape(-1, 52, 5) @ _POWERS
-    out["range"] = _code(np.where(is_near, sizes.max(axis=1), GROWTH * _RANGES[request["range"]]))
-    return is_near
+    out["range"] = _code(np.where(is_near, largest, GROWTH * _RANGES[request["range"]]), HOST)
+    return np.asarray(is_near)
 
 
-def decode_reply(data: NDArray[np.uint8], size: int) -> Vector:
+def decode_reply(data: NDArray[np.uint8], size: int, arrays: Arrays = HOST) -> Array:
     """The (size,) flow of a reply's bytes; the same bits on every device, as the sums are exact."""
     blocks = data.view(REPLY)
-    trits = _TRITS[blocks["trits"]].reshape(len(blocks), -1)[:, :BLOCK]
-    flow: Vector = _hadamard(trits) * _SIGNS[blocks["basis"]] * _scales(blocks)[:, None]
-    return flow.ravel()[:size]
+    trits = arrays.look_up(_TRITS, blocks["trits"]).reshape(len(blocks), -1)[:, :BLOCK]
+    flow = _hadamard(trits, arrays) * arrays.look_up(_SIGNS, blocks["basis"])
+    flow *= arrays.put(_scales(blocks))[:, None]
+    return flow.reshape(-1)[:size]
 
 
 def is_finite_reply(data: NDArray[np.uint8]) -> bool:
@@ -152,21 +170,21 @@ class Ranges:
         return bitmap_of(self._size, units)
 
 
-def _hadamard(blocks: Blocks) -> Blocks:
-    return np.reshape(_HADAMARD @ blocks.reshape(-1, 16, 16) @ _HADAMARD, (-1, BLOCK))
+def _hadamard(blocks: Array, arrays: Arrays) -> Array:
+    matrix = arrays.constant(_HADAMARD)
+    turned = arrays.matmul(arrays.matmul(matrix, blocks.reshape(-1, 16, 16)), matrix)
+    return turned.reshape(-1, BLOCK)
 
 
-def _code(ranges: Blocks) -> Blocks:
-    return np.searchsorted(_RANGES, ranges * 0.999).clip(1, 255)
-
-
-def _steps(request: Blocks) -> Blocks:
-    return np.divide(_RANGES[request["range"], None], np.float32(STEPS_PER_RANGE))
+def _code(ranges: Array, arrays: Arrays) -> Array:
+    return arrays.xp.searchsorted(arrays.constant(_RANGES), ranges * 0.999).clip(1, 255)
 
 
 def _scales(reply: Blocks) -> Blocks:
     return (reply["z"].astype(np.uint32) << 16).view(np.float32)
 
 
-def _checksum(places: Blocks) -> Blocks:
-    return (places.view(np.uint32) * _FACTORS).sum(axis=1, dtype=np.uint32) >> 16  # type: ignore[no-any-return]
+def _checksum(places: Array, arrays: Arrays) -> Array:
+    """The upper half of a sum of products, which wrap around in 32 bits."""
+    total = (places * arrays.constant(_FACTORS)).sum(axis=1, dtype=arrays.xp.int32)
+    return total >> 16 & 0xFFFF

@@ -107,7 +107,7 @@ def cues_for(cues: Cues | None, start: Vector) -> Cues | None:
     """Return the cues for steps from these weights; None unless they are the node's, read-only."""
     # A subclass or a wrapper may pass a copy to a built-in `step`. Flows would not move that copy,
     # and so they would end up in the update.
-    return None if start.flags.writeable else cues
+    return None if isinstance(start, np.ndarray) and start.flags.writeable else cues
 
 
 def heeding(cues: Cues | None, weights: Vector) -> Callable[[], bool] | None:

@@ -42,6 +42,9 @@ class Halves:
         """Return an equal vector."""
         return Halves.of(self)
 
+    def __len__(self) -> int:
+        return self.size
+
     def __getitem__(self, at: Any) -> Vector:
         wide = self.bits[at].astype(np.uint32)
         wide <<= 16
@@ -69,4 +72,4 @@ def zeros(size: int, *, is_halved: bool) -> Estimate:
 
 def lent(values: Estimate) -> Estimate:
     """Return the values for a learner, which must not change them."""
-    return values if isinstance(values, Halves) else read_only(values)
+    return read_only(values) if isinstance(values, np.ndarray) else values

@@ -17,11 +17,17 @@ _ONE_THREAD = 1 << 18
 
 
 def matmul[T: np.floating](a: NDArray[T], b: NDArray[T]) -> NDArray[T]:
-    """Return `a @ b`, computed by the calling thread alone; that is fastest for a tall `a`."""
-    (rows, inner), columns = a.shape, b.shape[1]
+    """Return `a @ b`, computed by the calling thread alone; that is fastest for a tall `a`.
+
+    Both may be stacks of matrices.
+    """
+    (rows, inner), columns = a.shape[-2:], b.shape[-1]
     if rows * inner * columns <= _ONE_THREAD:
         product: NDArray[T] = a @ b
         return product
+    if a.ndim > 2:
+        products = [matmul(one, other) for one, other in zip(a, b, strict=True)]
+        return products[0][None] if len(a) == 1 else np.stack(products)
     if (height := _ONE_THREAD // (inner * columns) // 4 * 4) and rows >= min(inner, columns):
         out, whole = np.empty((rows, columns), a.dtype), rows - rows % height
         stacked = out[:whole].reshape(-1, height, columns)

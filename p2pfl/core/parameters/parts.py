@@ -12,6 +12,7 @@ from collections.abc import Callable
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.parameters.arrays import Array, Arrays
 from p2pfl.core.parameters.parameters import Vector
 
 BLOCK, UNITS_MAX = 256, 4096
@@ -67,31 +68,45 @@ def covers_most(bitmap: bytes, other: bytes) -> bool:
     return 2 * (int.from_bytes(bitmap) & theirs).bit_count() > theirs.bit_count()
 
 
+def block_products(values: Array, others: Array, arrays: Arrays) -> Array:
+    """Return the dot product of two (n,) arrays within each block."""
+    xp, whole = arrays.xp, len(values) // BLOCK
+    rest = whole * BLOCK
+    products = arrays.empty(-(-len(values) // BLOCK))
+    tables = values[:rest].reshape(whole, BLOCK), others[:rest].reshape(whole, BLOCK)
+    products[:whole] = xp.einsum("ij,ij->i", *tables)
+    products[whole:] = xp.vdot(values[rest:], others[rest:])
+    return products
+
+
 class Part:
-    """The values of a valid part of x, (d,) float32, read and written by slices of whole blocks.
+    """The values of a valid part of x, (d,), read and written by slices of whole blocks.
 
     Attributes:
         view: all its values, if they are adjacent in x.
     """
 
-    def __init__(self, x: Vector, bitmap: bytes) -> None:
-        self._x, self.size = x, size_of(x.size, bitmap)
-        self._units = units_of(x.size, bitmap)
+    def __init__(self, x: Array, bitmap: bytes) -> None:
+        self._x, self.size = x, size_of(len(x), bitmap)
+        self._units = units_of(len(x), bitmap)
         first, last = int(self._units[0]), int(self._units[-1])
         are_adjacent = last - first < len(self._units)
-        self.view = x[first * unit_of(x.size) :][: self.size] if are_adjacent else None
+        self.view = x[first * unit_of(len(x)) :][: self.size] if are_adjacent else None
 
     def blocks(self, at: slice) -> NDArray[np.intp]:
         """Which blocks of x a slice of the part consists of."""
-        per_unit = unit_of(self._x.size) // BLOCK
+        per_unit = unit_of(len(self._x)) // BLOCK
         unit, inside = np.divmod(np.arange(at.start // BLOCK, -(-at.stop // BLOCK)), per_unit)
         blocks: NDArray[np.intp] = self._units[unit] * per_unit + inside
         return blocks
 
-    def __getitem__(self, at: slice) -> Vector:
+    def __len__(self) -> int:
+        return self.size
+
+    def __getitem__(self, at: slice) -> Array:
         return self._x[self._index(at)] if self.view is None else self.view[at]
 
-    def __setitem__(self, at: slice, values: Vector) -> None:
+    def __setitem__(self, at: slice, values: Array) -> None:
         if self.view is None:
             self._x[self._index(at)] = values
         else:
@@ -104,11 +119,11 @@ class Part:
 type Values = Vector | Part
 type Step = Callable[[slice], bool]
 """Processes one chunk; returns False to stop the flow from that chunk on."""
-type FlowWatcher = Callable[[slice, Vector, int], None]
+type FlowWatcher = Callable[[slice, Array, int], None]
 """Gets `at`, `flow` and `sign` after x has taken `sign * flow`. It must not change the flow."""
 
 
-def values_of(x: Vector, bitmap: bytes) -> Values:
+def values_of(x: Array, bitmap: bytes) -> Array | Part:
     """The values of a valid part of x; a plain view where possible, which is faster to slice."""
     if not bitmap:
         return x

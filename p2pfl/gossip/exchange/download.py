@@ -94,7 +94,7 @@ class Download:
             self._state.weights.size,
         )
         weights = self._weights = (
-            np.empty_like(state.weights.read()) if self._weights is None else self._weights
+            np.empty(size, np.float32) if self._weights is None else self._weights
         )
         transfer, self._steps_before = Transfer(self._rpc, PART_VALUES, _EXTRA_S), state.own_steps
         is_fast = not state.times.is_slow and state.times.of(peer).claimed_bandwidth == math.inf

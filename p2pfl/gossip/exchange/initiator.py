@@ -35,6 +35,7 @@ from p2pfl.core.links.links import Basis, ExchangeChoice
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import chunks
+from p2pfl.core.parameters.arrays import HOST
 from p2pfl.core.parameters.parts import PART_VALUES, size_of, span, unit_of, values_of
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.core.wire.capabilities import Capability
@@ -214,9 +215,7 @@ class Initiator:
                 mixed += share
             else:
                 await asyncio.sleep(_RETRY_S)
-        await drive(
-            self.state.mean.approach(self.state.weights.read(), min(mixed / _LAST_MODELS, 1) / 2)
-        )
+        await drive(self.state.mean.approach(self.state.x, min(mixed / _LAST_MODELS, 1) / 2))
 
     async def _exchange_last(self, peer: str, seconds: float) -> float:
         """Exchange what the link carries in this time; return the share of the model that mixed."""
@@ -260,6 +259,7 @@ class Initiator:
             return None
         if peers.lacking((peer, *self.neighbours()), Capability.LOW_RANK):
             return None
+        budget.measured_s = None if self.state.arrays is HOST else self.pace.cost_s
         return self.state.link_policy.budgeted(peer, budget, self.pace.least_cycle_s)
 
     def _on_choice(self, choice: ExchangeChoice | None) -> None:
@@ -268,7 +268,7 @@ class Initiator:
         wanted = budget.ranks.get(choice.rank) if budget and choice else None
         self.pace.often_s = choice.cycle_s if choice else 0.0
         if wanted and state.directions is None:
-            state.directions = Directions(wanted, self.rng)
+            state.directions = Directions(wanted, self.rng, state.arrays)
         if state.directions is not None:
             state.directions.on_choice(wanted)
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-import numpy as np
-
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import Encoded, Snapshot, codec_of
+from p2pfl.core.codecs.codecs import encode_int8
 from p2pfl.core.generations import generation_of
 from p2pfl.core.limits import wear_bytes_per_day
-from p2pfl.core.parameters import Vector, chunks, is_finite
+from p2pfl.core.parameters import chunks, is_finite
+from p2pfl.core.parameters.arrays import Array, Arrays
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import DAY_S
 from p2pfl.errors import LearnerError
@@ -45,16 +45,16 @@ class Rollback:
     _good: Snapshot | None = None
     _failures: int = 0
 
-    async def mark_good(self, weights: Vector, snapshot: Snapshot | None) -> None:
+    async def mark_good(self, weights: Array, snapshot: Snapshot | None) -> None:
         """Keep weights that trained successfully as the target of a rollback."""
         self._failures = 0
         state = self.state
-        if snapshot is None or weights.size > PART_VALUES:  # rarely, and in a quarter of the memory
+        if snapshot is None or len(weights) > PART_VALUES:  # rarely, and in a quarter of the memory
             if self._good is not None and not self._is_outdated(self._good):
                 return
-            room = self.scratch(codec_of("int8").nbytes(weights.size))
-            small = Encoded("int8", weights.size, room)
-            await self.executor(_encode, weights, small)
+            room = self.scratch(codec_of("int8").nbytes(len(weights)))
+            small = Encoded("int8", len(weights), room)
+            await self.executor(_encode, weights, small, state.arrays)
             snapshot = Snapshot(small, 0, state.age, state.own_steps, self.clock(), iter(()))
         if self._good is not None:
             self._good.release()
@@ -91,8 +91,8 @@ class Rollback:
         await asyncio.sleep(min(0.1 * 2 ** min(self._failures, 10), most_s))
 
 
-def _encode(weights: Vector, out: Encoded) -> None:
-    rng = np.random.default_rng(0)
-    for at in chunks(out.size):
-        out.write(at, weights[at], rng)
+def _encode(weights: Array, out: Encoded, arrays: Arrays) -> None:
+    for at in chunks(out.size, arrays.batch):
+        with arrays.working():
+            encode_int8(weights[at], None, out.chunk(at), arrays)
         page_out(out.data)

@@ -7,6 +7,9 @@
     3. The callers' exchanges go on, and the node begins its own (`initiator.py`). The learner is
        in its next cycle by then.
 
+If a large model lies on an accelerator, the node's vectors move there after the first cycle. They
+return to the host if the device fails them (`core/parameters/arrays.py`).
+
 Training and evaluation alternate, so the learner is never called concurrently.
 """
 
@@ -30,6 +33,7 @@ from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.lateness import Lateness
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite, read_only, squared
+from p2pfl.core.parameters.halves import lent
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.update.base import Base
 from p2pfl.core.update.rest import Rest
@@ -238,8 +242,8 @@ class Trainer:
         """Return the weights that a cycle starts from, with their snapshot if one was taken."""
         state, learner, cues = self.state, self.learner, self.calls.cues
         if learner.is_loop and (learner.is_lean or state.weights.size > PART_VALUES):
-            return state.weights.read(), None  # a loop takes its weights itself
-        x, snapshot = state.weights.read(), None
+            return cast(Vector, lent(state.x)), None  # a loop takes its weights itself
+        x, snapshot = state.x, None
         if learner.is_lean:
             start = state.rule.base
             if not start.keeps_flows or self.clock() > self._base_is_fresh_until:
@@ -253,7 +257,7 @@ class Trainer:
             start.weights = snapshot.encoded.values().copy()
         if cues is not None:
             cues.follow = partial(start.follow, x)
-        return read_only(start.weights), snapshot
+        return cast(Vector, lent(start.weights)), snapshot
 
     async def _timed_steps(
         self, weights: Vector, steps: int, push: Vector | None
@@ -283,13 +287,17 @@ class Trainer:
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
         if (watch := self._statistics) is not None:
-            watch.record(state.weights.read()[watch.span], delta[watch.span], update.steps)
+            x, moved = (state.arrays.on_host(one)[watch.span] for one in (state.x, delta))
+            watch.record(x, moved, update.steps)
         if self.before_update is not None:
             await self.before_update()
         learning_rate = rule.factors.rate * update.learning_rate
         adding = state.apply(delta, update.steps, learning_rate, lineage, rule.factors.share)
         with self.pace.work:  # the learner or a caller may be waiting, so others get few turns
             await drive(islice(adding, 0, None, _CHUNKS_PER_TURN))
+        may_move = self.learner.is_lean and state.robust is None
+        if may_move and (arrays := self.learner.arrays()) is not state.arrays:
+            state.place_on(arrays)
         if update.movement is not None:
             update.movement.release()
 

@@ -31,13 +31,19 @@ def upload(arrays: Sequence[NDArray[Any]], device: torch.device) -> list[Tensor]
 
 
 def download(tensors: Sequence[Tensor]) -> list[NDArray[Any]]:
-    """Return copies of tensors of one type, in one transfer for each device."""
+    """Return copies of tensors, in one transfer for each device."""
     found = {}
     for device in {one.device for one in tensors}:
         group = {at: one for at, one in enumerate(tensors) if one.device == device}
-        flat = torch.cat([one.reshape(-1) for one in group.values()]).cpu().numpy()
+        # the widest types come first, so that all are aligned
+        group = dict(sorted(group.items(), key=lambda item: -item[1].element_size()))
+        parts = [one.contiguous().view(-1) for one in group.values()]
+        if len({one.dtype for one in parts}) > 1:
+            parts = [one.view(torch.uint8) for one in parts]
+        flat = torch.cat(parts).cpu().numpy().view(np.uint8)
         for at, one in group.items():
-            found[at], flat = flat[: one.numel()].reshape(one.shape), flat[one.numel() :]
+            dtype = str(one.dtype).removeprefix("torch.")
+            found[at], flat = flat[: one.nbytes].view(dtype).reshape(one.shape), flat[one.nbytes :]
     return [found[at] for at in range(len(tensors))]
 
 

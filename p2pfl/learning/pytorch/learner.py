@@ -1,6 +1,7 @@
 """The learner for any `torch.nn.Module`.
 
-Weights come in and deltas go out as numpy vectors. Its parts are:
+Weights come in and deltas go out as numpy vectors, unless gossip computes on the device.
+Its parts are:
 
     weights     which tensors are shared, private and frozen
     data        batches
@@ -32,8 +33,10 @@ from torch import Tensor, nn
 
 from p2pfl.core.cycle.cues import Cues, cues_for
 from p2pfl.core.parameters import LARGE_VALUES, Vector
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.plan import Plan, private_plan
+from p2pfl.core.update.base import Movement
 from p2pfl.core.update.norm_control import NormControl
 from p2pfl.errors import LearnerError, TaskError
 from p2pfl.learning.data.batches import Batches
@@ -313,6 +316,10 @@ class TorchLearner(Learner):
         self.has_lost_initial = any(id(one) in trained for one in parameters)
         return anew.initial()
 
+    def arrays(self) -> Arrays:
+        """See `Learner`."""
+        return self._weights.placement.choose()
+
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Take local steps from `weights` and return the delta, as `Learner.step` says.
 
@@ -324,14 +331,18 @@ class TorchLearner(Learner):
         with self._computing:
             return self._device.run(self._step, weights, steps, momentum)
 
-    def _step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
+    def _step(self, weights: Array, steps: int, momentum: Array | None) -> Update:
         if self._feed is not None and self._feed.skips_leftovers is None:
             self._try_stream(self._feed)
         self._has_run_dry = False
         self._follow_teacher()
-        self._load(weights)
-        descend = None if momentum is None else self._weights.descent(momentum)
+        work = self.cues.work if self.cues else nullcontext()
+        with work:
+            self._load(weights)
+            descend = None if momentum is None else self._weights.descent(momentum)
         cues = cues_for(self.cues, weights)
+        arrays = (isinstance(weights, Tensor) and self._weights.placement.on_device) or HOST
+        move = partial(self._weights.move, arrays=arrays)
         optimizer = self._optimizer
         optimizer.factor = self._rate_factor
         shared = set(map(id, self._weights.parameters()))
@@ -357,18 +368,19 @@ class TorchLearner(Learner):
                     self._has_run_dry = self._feed is not None and not self._feed.has_batch()
                     if self._has_run_dry:
                         break
-                    if done < steps and cues is not None and not cues.heed(self._weights.move):
-                        break
+                    if done < steps and cues is not None:
+                        if cues.has_news:  # or the node would wait behind the queued steps
+                            self._weights.wait()
+                        if not cues.heed(move):
+                            break
             self._peak_rate = max(self._peak_rate, *rates)
             self.headroom = headroom_of(optimizer.inner, shared) / optimizer.factor
             optimizer.zero_grad()
-            if self.is_lean:  # the delta, and then a copy to evaluate, take the gradients' place
-                trim_heap()
-            delta = self._weights.read()
-            private = self._weights.state()
-            self._weights.check_layers()
-            delta -= weights
-            update = checked_update(delta, _read_losses(losses), statistics.mean(rates))
+            found = _read_losses(losses)  # it waits for the steps, which are no work
+            with work:
+                private = self._weights.state()
+                self._weights.check_layers()
+                update = self._update(weights, arrays, found, statistics.mean(rates))
             if any(np.isnan(array).any() for array in private.values()):
                 raise LearnerError(f"local weights are not finite after {steps} local steps")
         except LearnerError:
@@ -377,10 +389,26 @@ class TorchLearner(Learner):
             raise
         self._weights.after_training()
         if self.moments is not None:
-            with self.cues.work if self.cues else nullcontext():
+            with work:
                 self.moments.merge()
         self._capture(private)
         return replace(update, pushed=pushed)
+
+    def _update(
+        self, start: Array, arrays: Arrays, losses: NDArray[np.float64], rate: float
+    ) -> Update:
+        """Return what the steps have done since these weights; raises as `checked_update`."""
+        if arrays is HOST:
+            if self.is_lean:  # the delta, and then a copy to evaluate, take the gradients' place
+                trim_heap()
+            delta = self._weights.read()
+            delta -= start
+            return checked_update(delta, losses, rate)
+        update = checked_update(HOST.empty(0), losses, rate)
+        # an evaluation may use the module before the node has read the update
+        if (z := self._weights.finite_parts(arrays, must_copy=True)) is None:
+            raise LearnerError(f"weights are not finite after {update.steps} local steps")
+        return replace(update, movement=Movement(z, start, lambda: None, arrays))
 
     @property
     def _batch_norms(self) -> CorrectedNorms | None:

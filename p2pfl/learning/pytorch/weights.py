@@ -13,8 +13,9 @@ Private heads: Arivazhagan et al., arXiv:1912.00818. Private norms: Li et al., a
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from itertools import islice
+from typing import cast
 
 import numpy as np
 import torch
@@ -22,8 +23,9 @@ from blake3 import blake3
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from p2pfl.core.parameters import CHUNK, SQRT, Entry, Layout, Vector
-from p2pfl.core.parameters.halves import Estimate, Halves
+from p2pfl.core.parameters import CHUNK, SQRT, Entry, Layout, Vector, is_finite
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
+from p2pfl.core.parameters.halves import Halves
 from p2pfl.core.parameters.settings import Setting, Settings
 from p2pfl.errors import TaskError
 from p2pfl.learning.data.loader import as_tensor
@@ -38,12 +40,14 @@ from p2pfl.learning.pytorch.arrays import (
     to_arrays,
 )
 from p2pfl.learning.pytorch.checksums import checksums
+from p2pfl.learning.pytorch.device_arrays import DeviceArrays
 from p2pfl.learning.pytorch.device_copy import differences
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.local import LocalTensors
 from p2pfl.learning.pytorch.norms import STATISTICS, can_be_held, hold_in_eval_mode
 from p2pfl.learning.pytorch.outputs import module_outputs
+from p2pfl.learning.pytorch.placement import Placement
 from p2pfl.learning.pytorch.settings import ModuleSettings, buffer_settings
 from p2pfl.learning.pytorch.shared_norms import SharedNorms
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
@@ -58,6 +62,8 @@ FROZEN_BYTES_MAX = 512 << 20
 class ModuleWeights:
     """Reads and writes the tensors of a module, on any device and in any floating type.
 
+    A vector of the shared values is an array of the host, or a tensor of `placement.on_device`.
+
     Args:
         module: the model; wrappers such as `torch.compile` do not change its names.
         shared: whether the parameter or buffer of this name is shared; None shares all.
@@ -70,6 +76,7 @@ class ModuleWeights:
 
     Attributes:
         layout: of the shared parameters, followed by the shared buffers.
+        placement: where gossip computes.
         summary: what is shared, private and frozen, in words.
         has_private: whether the model's outputs depend on more than shared and frozen values.
 
@@ -110,6 +117,7 @@ class ModuleWeights:
             for name in self._measured
         ]
         self.layout = Layout(tuple(entries), self._facts(facts or {}))
+        self.placement = Placement(self.parameters)
         self.norm_layers = SharedNorms.among([self._tensors.places[n] for n in self._measured])
         travelling = {*self._trained, *self._measured}
         self._local = LocalTensors(self._tensors, self._private, self._frozen, travelling)
@@ -178,26 +186,52 @@ class ModuleWeights:
     # --- shared values --------------------------------------------------------------------------
 
     @torch.no_grad()
-    def read(self, out: Vector | None = None) -> Vector:
+    def read(self, out: Array | None = None) -> Vector:
         """Copy the shared values into `out` or a new vector, (d,) float32."""
         if out is None:
             out = np.empty(self.layout.size, np.float32)
-        for name, view in self._each(out):
-            tensor = self[name.removesuffix(SQRT)]
-            if tensor.numel() > view.numel() and name in self._measured:
-                raise TaskError(
-                    f"the buffer '{name}' has grown to {tuple(tensor.shape)}, so it cannot be "
-                    "averaged; exclude it with shared(name), or run a batch in model()"
-                )
-            view.copy_(tensor)
-            if name.endswith(SQRT):
-                view.sqrt_()
+        with self._beside(out):
+            for name, view in self._each(out):
+                tensor = self[name.removesuffix(SQRT)]
+                if name in self._measured and tensor.numel() > view.numel():
+                    raise TaskError(
+                        f"the buffer '{name}' has grown to {tuple(tensor.shape)}, so it cannot be "
+                        "averaged; exclude it with shared(name), or run a batch in model()"
+                    )
+                view.copy_(tensor)
+                if name.endswith(SQRT):
+                    view.sqrt_()
         return out
 
+    def _beside(self, vector: Array) -> AbstractContextManager[None]:
+        """Give a block for work on both the module and this vector."""
+        if not isinstance(vector, Tensor):
+            return nullcontext()
+        return cast(DeviceArrays, self.placement.on_device).between_steps()
+
+    def finite_parts(self, arrays: Arrays, *, must_copy: bool = False) -> list[Array] | None:
+        """Return what `read` gives, as consecutive parts on these arrays; None unless finite.
+
+        Args:
+            must_copy: the module may change while they are in use.
+        """
+        if not isinstance(arrays, DeviceArrays):
+            views = [self.read()] if must_copy else list(self.flat_views())
+            return views if all(map(is_finite, views)) else None
+        with arrays.between_steps():
+            parts = [self._flat(entry, arrays.device) for entry in self.layout.entries]
+            if must_copy:
+                parts = [torch.cat(parts)]
+            return parts if torch.stack(torch._foreach_norm(parts)).isfinite().all() else None
+
+    def _flat(self, entry: Entry, device: torch.device) -> Tensor:
+        tensor = self[entry.name.removesuffix(SQRT)].detach().to(device, torch.float32).reshape(-1)
+        return tensor.sqrt() if entry.name.endswith(SQRT) else tensor
+
     @torch.no_grad()
-    def write(self, vector: Vector, *, read_back: bool = False) -> None:
+    def write(self, vector: Array, *, read_back: bool = False) -> None:
         """Set the shared values from (d,) float32; `read_back` rounds it to what the module has."""
-        with self.writing():
+        with self.writing(), self._beside(vector):
             for name, view in self._each(vector):
                 tensor = self[name.removesuffix(SQRT)]
                 stored = _stored(name, view, tensor.dtype)
@@ -206,7 +240,7 @@ class ModuleWeights:
                     view.copy_(stored)
 
     @torch.no_grad()
-    def edits(self, written: Vector) -> dict[str, Tensor]:
+    def edits(self, written: Array) -> dict[str, Tensor]:
         """The shared parameters that have moved since `write`, each with its move."""
         views = islice(self._each(written), len(self._trained))
         moves = ((name, self[name] - view.to(self[name])) for name, view in views)
@@ -226,13 +260,14 @@ class ModuleWeights:
             for name, move in edits.items():
                 self[name].add_(move.to(self[name]))
 
-    def load(self, vector: Vector, *, in_place: bool = False) -> Vector:
+    def load(self, vector: Array, *, in_place: bool = False) -> Vector:
         """As `write` and then `read`, but nothing is copied back from the device."""
-        held = vector if in_place else vector.copy()
+        held: Vector = vector if in_place else vector.copy()
         self.write(held, read_back=True)
-        for name, view in self._views(held).items():
-            if name.endswith(SQRT):
-                view.copy_(_stored(name, view, self[name.removesuffix(SQRT)].dtype)).sqrt_()
+        with self._beside(held):
+            for name, view in self._views(held).items():
+                if name.endswith(SQRT):
+                    view.copy_(_stored(name, view, self[name.removesuffix(SQRT)].dtype)).sqrt_()
         return held
 
     @contextmanager
@@ -288,7 +323,7 @@ class ModuleWeights:
         )
         return {name: checksums(bytes_of(self[name])) for name in names}
 
-    def descent(self, direction: Estimate) -> Callable[[float], None]:
+    def descent(self, direction: Array | Halves) -> Callable[[float], None]:
         """Return a function that subtracts rate x `direction`, (d,), from the shared parameters."""
         if isinstance(direction, Halves):
             halves = torch.from_numpy(direction.bits.view(np.int16)).view(torch.bfloat16)
@@ -308,12 +343,34 @@ class ModuleWeights:
 
         return descend
 
-    def move(self, change: Callable[[slice], Vector], where: Callable[[slice], bool]) -> None:
+    def move(
+        self,
+        change: Callable[[slice], Array],
+        where: Callable[[slice], bool],
+        arrays: Arrays = HOST,
+    ) -> None:
         """Add to the shared parameters what `change` returns for some slices of their values."""
         with self.writing():
+            if isinstance(arrays, DeviceArrays):
+                with arrays.between_steps():
+                    self._move_in_batches(change, where, arrays.batch)
+                return
             for at, slab in self._slabs():
                 if where(at):
                     slab.add_(torch.from_numpy(change(at)).view(slab.shape).to(slab.device))
+
+    def _move_in_batches(
+        self, change: Callable[[slice], Array], where: Callable[[slice], bool], batch: int
+    ) -> None:
+        parameters, entries = self.parameters(), self.layout.entries
+        first = start = stop = 0
+        for number in range(1, len(parameters) + 1):
+            stop += entries[number - 1].size
+            if stop - start >= batch or number == len(parameters):
+                if where(at := slice(start, stop)):
+                    moves = _shaped(change(at), entries[first:number])
+                    torch._foreach_add_(parameters[first:number], moves)
+                first, start = number, stop
 
     def _slabs(self) -> Iterator[tuple[slice, Tensor]]:
         """The shared parameters with their places; on the CPU, in views of about a chunk."""
@@ -346,8 +403,7 @@ class ModuleWeights:
     def flat_views(self) -> Iterator[Vector]:
         """What `read` gives, entry by entry; in the module's own memory where that can be."""
         for entry in self.layout.entries:
-            tensor = self[entry.name.removesuffix(SQRT)].detach().cpu().float()
-            yield as_array(tensor.sqrt() if entry.name.endswith(SQRT) else tensor).ravel()
+            yield as_array(self._flat(entry, torch.device("cpu")))
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -379,17 +435,18 @@ class ModuleWeights:
         """Wait for the work that is queued on an accelerator."""
         self[self._trained[0]].detach().reshape(-1)[:1].cpu()
 
-    def _each(self, vector: Vector) -> Iterator[tuple[str, Tensor]]:
+    def _each(self, vector: Array) -> Iterator[tuple[str, Tensor]]:
         """The items of `_views`; a vector in a file is never in memory as a whole."""
+        may_be_in_file = isinstance(vector, np.ndarray) and vector.size > CHUNK
         for item in self._views(vector).items():
             yield item
-            if vector.size > CHUNK:
+            if may_be_in_file:
                 page_out(vector)
 
-    def _views(self, vector: Vector) -> dict[str, Tensor]:
+    def _views(self, vector: Array) -> dict[str, Tensor]:
         entries = self.layout.entries
-        parts = as_tensor(vector).split_with_sizes([entry.size for entry in entries])
-        return {e.name: part.view(e.shape) for e, part in zip(entries, parts, strict=True)}
+        views = _shaped(vector if isinstance(vector, Tensor) else as_tensor(vector), entries)
+        return {entry.name: view for entry, view in zip(entries, views, strict=True)}
 
     # --- private and frozen values --------------------------------------------------------------
 
@@ -515,6 +572,12 @@ def check_parameters(module: nn.Module) -> None:
             )
         if not is_dense(parameter):
             raise TaskError(f"model(): '{name}' is trained and sparse; make its values a parameter")
+
+
+def _shaped(flat: Tensor, entries: Sequence[Entry]) -> list[Tensor]:
+    """Return a view of each entry's values, which follow one another."""
+    parts = flat.split_with_sizes([entry.size for entry in entries])
+    return [part.view(entry.shape) for entry, part in zip(entries, parts, strict=True)]
 
 
 def _stored(name: str, values: Tensor, dtype: torch.dtype) -> Tensor:

@@ -23,7 +23,8 @@ from numpy.typing import NDArray
 
 from p2pfl.core.cycle.cues import Cues
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import Vector, is_finite
+from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.arrays import Arrays
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.parameters.settings import CLASSES, Kind, Setting, brief
 from p2pfl.core.update.base import Movement
@@ -143,6 +144,10 @@ class LoopLearner(Learner):
             raise update
         return update
 
+    def arrays(self) -> Arrays:
+        """See `Learner`."""
+        return self._copy.arrays()
+
     def evaluate(self, weights: Vector) -> Evaluation:
         """Never called: the test data are the loop's."""
         raise LearnerError("a training loop evaluates by itself")
@@ -231,12 +236,12 @@ class LoopLearner(Learner):
         elif has_changed := self._cues.take_flows():
             self.weights.wait()  # before the cost is timed
             with self._cues.work, nullcontext() if self.weights.is_exact else self._writing():
-                self._copy.refresh(mixed.weights.read(), has_changed)
+                self._copy.refresh(mixed, has_changed)
 
     def _is_due(self, mixed: GossipState) -> bool:
         plan, seconds = self._cues.plan, self._clock() - self._handed_at
         age = mixed.own_steps if mixed.is_giving_way else mixed.age
-        if self._cues.is_called or not age or not self._copy.stems_from(mixed.weights.read()):
+        if self._cues.is_called or not age or not self._copy.stems_from(mixed):
             return True
         if seconds < plan.least_s:
             if self._steps >= self._steps_max or plan.training_s < plan.least_s:
@@ -358,9 +363,9 @@ class LoopLearner(Learner):
             )
         self._handed_at, self._queued_before = self._clock(), self._queued_s()
 
-    def _accept(self, z: list[Vector]) -> bool:
+    def _accept(self, is_finite: bool) -> bool:
         """Note what the steps have changed besides z; or undo that, if they have diverged."""
-        if all(map(is_finite, z)):
+        if is_finite:
             self.weights.after_training()
             if self.moments is not None:
                 with self._cues.work:

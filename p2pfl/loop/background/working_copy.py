@@ -8,8 +8,9 @@ In a *hand-over*,
 That happens in one of two ways:
 
 - The loop *gives* a delta, and goes on at once. `start` and the delta are copies of the model.
-- A lean model in float32 on the CPU needs neither. It starts from the node's base
-  (`core/update/base.py`), and is *lent*: it stands still while the node reads z - base from it.
+- A lean model in float32 needs neither, on the CPU or where the node computes on its device. It
+  starts from the node's base (`core/update/base.py`), and is *lent*: it stands still while the node
+  reads z - base from it.
 
 The loop reads x while exchanges change it, which does no harm, because each value of x is valid by
 itself and z is set anew every time.
@@ -23,7 +24,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
-from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.parameters import Vector, chunks, is_finite
+from p2pfl.core.parameters.arrays import HOST, Arrays
 from p2pfl.core.update.base import Base, Movement
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.loop.background.arrays import ArrayWeights
@@ -39,7 +41,7 @@ class WorkingCopy:
     """z and its `start`; all but `close` runs in the loop's thread.
 
     Args:
-        accept: checks z, given as flat arrays; False if the steps have diverged.
+        accept: is told whether z is finite; False if the steps have diverged.
         send: passes an update to the node; None stands for one that was not accepted.
     """
 
@@ -47,7 +49,7 @@ class WorkingCopy:
         self,
         weights: Weights,
         timing: Timing,
-        accept: Callable[[list[Vector]], bool],
+        accept: Callable[[bool], bool],
         send: Callable[[Vector | Movement | None], None],
         *,
         is_lean: bool,
@@ -58,46 +60,53 @@ class WorkingCopy:
         self._start = Base()
         self._shares_base = is_lean
         self._delta: Vector | None = None
-        # The x that z stems from; a catch-up replaces that array. None while z and `start`
-        # disagree, so that after an interrupt the loop starts again from x.
-        self._origin: Vector | None = None
+        # The lineage of x that z stems from. None while z and `start` disagree, so that after an
+        # interrupt the loop starts again from x. It is read before x, which is replaced first.
+        self._origin: int | None = None
         self._mixes = 0
         self._wake: Channel[None] = timing.channel()
         self._is_lent = self._is_closed = False
 
     def load(self, mixed: GossipState) -> None:
         """Set z to x; requires that the node has all steps."""
-        x, self._origin, self._mixes = mixed.weights.read(), None, mixed.mixes
+        lineage, x, self._origin, self._mixes = mixed.lineage, mixed.x, None, mixed.mixes
         is_own = not (mixed.age or mixed.mixes)  # x is the model itself, rounded to float32
         if self._shares_base:
             self._start = mixed.rule.base
-        self._leave_base_if_moved()
+        self._leave_base_if_moved(mixed)
         for _ in self._start.restart(x):
             pass
         if is_own:
             self._weights.read(self._start.weights)
         else:
             self._weights.load(self._start.weights, in_place=True)
-        self._origin = x
+        self._origin = lineage
 
-    def stems_from(self, x: Vector) -> bool:
+    def stems_from(self, mixed: GossipState) -> bool:
         """False if the node's weights were replaced since z was set, so that its steps are lost."""
-        return x is self._origin
+        return mixed.lineage == self._origin
 
-    def refresh(self, x: Vector, has_changed: Callable[[slice], bool]) -> None:
+    def arrays(self) -> Arrays:
+        """Return where the node is to compute; it asks while the model is lent."""
+        weights = cast("ModuleWeights", self._weights)
+        return weights.placement.choose() if self._shares_base else HOST
+
+    def refresh(self, mixed: GossipState, has_changed: Callable[[slice], bool]) -> None:
         """Move z and `start` by what was mixed into x; the delta stays as it is."""
-        if x is not self._origin:
+        x, lineage = mixed.x, mixed.lineage
+        if lineage != self._origin:
             return
         self._origin = None
-        self._leave_base_if_moved()
-        if self._weights.is_exact:
-            cast("ModuleWeights", self._weights).move(partial(self._start.follow, x), has_changed)
+        self._leave_base_if_moved(mixed)
+        if self._weights.is_exact or self._start.arrays is not HOST:
+            weights = cast("ModuleWeights", self._weights)
+            weights.move(partial(self._start.follow, x), has_changed, self._start.arrays)
         else:  # what z's type rounds away must not count as steps
             z = self._delta = self._weights.read(self._delta)
             delta = np.subtract(z, self._start.weights, out=self._start.weights)
             self._weights.write(np.add(x, delta, out=z), read_back=True)
             np.subtract(z, delta, out=self._start.weights)
-        self._origin = x
+        self._origin = lineage
 
     def edits(self) -> dict[str, Any]:
         """The parameters of a module that differ from `start`, each with its move."""
@@ -105,7 +114,7 @@ class WorkingCopy:
 
     def is_current(self, mixed: GossipState) -> bool:
         """Whether nothing was mixed into x since z was set."""
-        return mixed.weights.read() is self._origin and mixed.mixes == self._mixes
+        return self.stems_from(mixed) and mixed.mixes == self._mixes
 
     def hand_over(self, mixed: GossipState, *, is_alone: bool, keeps_own: bool) -> None:
         """Give or lend.
@@ -113,7 +122,7 @@ class WorkingCopy:
         Args:
             keeps_own: z stays as it is; only for arrays.
         """
-        self._leave_base_if_moved()
+        self._leave_base_if_moved(mixed)
         if self._shares_base:
             self._lend(mixed, is_alone=is_alone)
         else:
@@ -128,9 +137,12 @@ class WorkingCopy:
         self._is_closed = True
         self._wake.put(None)
 
-    def _leave_base_if_moved(self) -> None:
-        """A model on an accelerator, or in 16 bits, needs a start of its own."""
-        if self._shares_base and not self._weights.is_viewable:
+    def _leave_base_if_moved(self, mixed: GossipState) -> None:
+        """A model that lies elsewhere than the node computes needs a start of its own."""
+        if not self._shares_base or self._start.arrays is not HOST or self._weights.is_viewable:
+            return
+        placement = cast("ModuleWeights", self._weights).placement
+        if mixed.robust is not None or not placement.may_use_device:
             own = Base()
             own.weights = self._start.weights.copy()
             self._start, self._shares_base = own, False
@@ -138,14 +150,14 @@ class WorkingCopy:
     # --- giving a delta ---------------------------------------------------------------------------
 
     def _give(self, mixed: GossipState, *, is_alone: bool, keeps_own: bool) -> None:
-        x, start = mixed.weights.read(), self._start.weights
+        lineage, x, start = mixed.lineage, mixed.weights.read(), self._start.weights
         is_current = is_alone and self.is_current(mixed)
         # the node has asked again, so it is done with the previous delta
         delta = self._delta = self._weights.read(self._delta)
         origin, self._origin, mixes = self._origin, None, mixed.mixes
-        if not (is_valid := self._accept([delta])):
+        if not (is_valid := self._accept(is_finite(delta))):
             origin = None
-        if origin is x:
+        if origin == lineage:
             self._subtract_start(delta, None if is_current or keeps_own else x)
         else:
             delta[:], start[:], is_current = 0, x, False
@@ -155,7 +167,7 @@ class WorkingCopy:
         else:
             if not is_current:
                 self._weights.write(start, read_back=True)
-            self._origin, self._mixes = x, mixes
+            self._origin, self._mixes = lineage, mixes
 
     def _subtract_start(self, z: Vector, x: Vector | None) -> None:
         """Turn z into the delta, and `start` into x + delta (z if x is None), in one pass."""
@@ -173,13 +185,16 @@ class WorkingCopy:
 
     def _lend(self, mixed: GossipState, *, is_alone: bool) -> None:
         weights = cast("ModuleWeights", self._weights)
-        if not self._accept(list(weights.flat_views())):
+        arrays = self._start.arrays
+        z = weights.finite_parts(arrays)
+        is_valid = self._accept(z is not None)
+        if not (is_valid and self.stems_from(mixed)):
             self.load(mixed)
+            z = [self._start.weights]
+        if z is None or not is_valid:
             self._send(None)
             return
-        if self._origin is not mixed.weights.read():
-            self.load(mixed)
-        movement = Movement(list(weights.flat_views()), self._start.weights, self._release)
+        movement = Movement(z, self._start.weights, self._release, arrays)
         is_current = is_alone and self.is_current(mixed)
         take_back = partial(self._take_back, mixed, self._origin, is_current=is_current)
         self._origin, self._mixes, self._is_lent = None, mixed.mixes, True
@@ -194,7 +209,7 @@ class WorkingCopy:
         self._is_lent = False
         self._wake.put(None)
 
-    def _take_back(self, mixed: GossipState, origin: Vector | None, *, is_current: bool) -> None:
+    def _take_back(self, mixed: GossipState, origin: int | None, *, is_current: bool) -> None:
         """Wait until the node has read z, and set it; this may be repeated."""
         while self._is_lent:
             if self._is_closed:

@@ -145,6 +145,7 @@ class GossipLoop(Loop):
             self._model.redo_edits()
         if edits:  # as updates, equal edits of all members would be added up
             learner.weights.read(self._state.weights.writable())
+            self._state.weights.on_written()
 
     def sync(self) -> Any:
         """See `Loop`."""

@@ -95,19 +95,8 @@ class Checkpointer:
         if self.store is None:
             return 0
         provenance = await self.provenance()
-        terms = self.state.rule.saved(has_room=self.pace.is_whole, is_last=is_last)
-        state = self.state
-        peers = self.peers()
-        # a large model is written as it changes: each of its values is valid by itself
-        x, mean = (
-            state.weights.read(),
-            state.mean.weights if state.mean.is_current(state.age) else None,
-        )
-        if x.size <= PART_VALUES:
-            x, mean = x.copy(), None if mean is None else mean.copy()
-        saved = Checkpoint(x, None, None, state.age, state.own_steps, self.cycles(), peers, is_last)
-        saved = await self.complete(replace(saved, provenance=provenance, mean=mean, **terms))
         try:
+            saved = await self.complete(self._present(provenance, is_last=is_last))
             state_bytes = await self.executor(self._write, self.store, saved)
         except OSError as error:
             self.failure = error.strerror or str(error)
@@ -118,6 +107,20 @@ class Checkpointer:
         self.failure = ""
         self._written += 1
         return state_bytes
+
+    def _present(self, provenance: Provenance, *, is_last: bool) -> Checkpoint:
+        """Return gossip's state; a device that has failed raises an `OSError`."""
+        state, peers = self.state, self.peers()
+        terms = state.rule.saved(has_room=self.pace.is_whole, is_last=is_last)
+        # a large model is written as it changes: each of its values is valid by itself
+        x, mean = (
+            state.weights.read(),
+            state.mean.weights if state.mean.is_current(state.age) else None,
+        )
+        if x.size <= PART_VALUES:
+            x, mean = x.copy(), None if mean is None else mean.copy()
+        saved = Checkpoint(x, None, None, state.age, state.own_steps, self.cycles(), peers, is_last)
+        return replace(saved, provenance=provenance, mean=mean, **terms)
 
     def _learners_state(self) -> State:
         try:

@@ -76,7 +76,8 @@ def _sent_bases(learner: Learner, shapes: Shapes, number: int, target: Target) -
         list(directions.follow(delta))
         for side in (directions.take_turn(), directions.take_turn()):
             if side.shapes.matrices[number].has_basis_over_rows == target.is_transposed:
-                basis.encode(side.bases, codes := np.empty(side.shapes.basis_at.stop, np.uint8))
+                codes = np.empty(side.shapes.basis_at.stop, np.uint8)
+                basis.encode(side.shapes, side.bases, codes)
                 yield _result(basis.decoded(side.shapes, codes))[number]
 
 

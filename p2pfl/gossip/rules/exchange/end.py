@@ -29,6 +29,7 @@ from p2pfl.core.exchange.weighting import RULES, Pair, Surroundings
 from p2pfl.core.limits import smoothed
 from p2pfl.core.links.links import PeerTimes, slow_bytes_per_s
 from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.arrays import HOST
 from p2pfl.core.parameters.parts import FlowWatcher
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.messages import (
@@ -120,6 +121,8 @@ class End(Replica):
 
     def end_training(self) -> None:
         """As `Replica.end_training`; exchanges that are under way end on the old array."""
+        if self.arrays is not HOST:
+            self.weights.place_on(HOST)
         if self.mixes or list(self.open_exchanges):
             self.weights.replace(self.weights.copy(), self.age, Cause.COMMON_MODEL)
         super().end_training()
@@ -145,9 +148,10 @@ class End(Replica):
 
     def _count(self, peer: str, flow: Flow, peers_pace: float, own_steps: int) -> None:
         """Announce a flow that mixes the model as it was after so many own steps."""
+        self._flows_under_way += 1
         weight = min(flow.weight, 1) * CARRIED.get(flow.payload.codec, 1.0)
         is_low_rank = flow.payload.codec == LOW_RANK_FLOW  # it has most of the drift
-        share = 1.0 if is_low_rank else flow.payload.size / self.x.size
+        share = 1.0 if is_low_rank else flow.payload.size / self.weights.size
         self.rule.on_flow(peers_pace, weight * share)
         if (batch_norm := self.rule.batch_norm) is not None:
             batch_norm.on_flow(codec_of(flow.payload.codec).block)
@@ -179,6 +183,7 @@ class End(Replica):
             importance=self.surroundings.importance(peer),
             sent=sent,
             shapes=shapes,
+            arrays=self.arrays,
         )
         return [watcher]
 

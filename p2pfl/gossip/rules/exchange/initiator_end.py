@@ -78,7 +78,9 @@ class InitiatorEnd(End):
         data = np.empty(shapes.request_nbytes, np.uint8)
         exchange.asked = Asked(side, np.empty(shapes.basis_at.stop, np.uint8), [])
         encoded = Encoded(LOW_RANK, data.size, data, shapes=shapes.packed)
-        work = low_rank_flows.request_work(exchange.asked, self.x, data, self._rng)
+        work = self.arrays.stepwise(
+            low_rank_flows.request_work(exchange.asked, self.x, data, self._rng)
+        )
         return Snapshot(encoded, self.weights.version, self.age, self.own_steps, now, work, users=1)
 
     def build_request(self, exchange: OpenExchange, snapshot: Snapshot, now: float) -> Exchange:
@@ -194,22 +196,21 @@ class InitiatorEnd(End):
 
         def finalize(_: bool) -> None:
             exchange.is_settling = False
-            self._on_mixed(exchange.part)
+            self._on_flow_ended(exchange.part)
 
         if asked is not None:
-            end = Receiver(self.x, norm, watchers, taken)
-            work = low_rank_flows.subtract(asked, payload.data, end, close)
+            end = Receiver(self.x, norm, watchers, taken, self.arrays)
+            work = self.arrays.stepwise(low_rank_flows.subtract(asked, payload.data, end, close))
             return WholeMixing(payload, work, finalize)
         if exchange.part:
             watchers += self.link_policy.repeats.watchers(exchange.part, flow.weight)
         subtract = subtract_flow_step(x, payload, norm, watchers, taken)
-        if payload.codec == TERNARY:
-            x = Part(self.x, exchange.part)
+        part = Part(self.x, exchange.part) if payload.codec == TERNARY else None
 
         def step(at: slice) -> bool:
             flows = subtract(at)
-            if isinstance(x, Part) and payload.codec == TERNARY:
-                self.ranges.update(x.blocks(at), payload.chunk(at).view(near.REPLY))
+            if part is not None:
+                self.ranges.update(part.blocks(at), payload.chunk(at).view(near.REPLY))
             exchange.settled = at.stop if flows else x.size
             if exchange.settled == x.size:
                 close()

@@ -1,7 +1,8 @@
 """The work of a low-rank exchange: the request, the responder's half and the initiator's.
 
 A payload is small, and the work on it goes over the whole model. So it begins once the payload is
-whole, and yields between chunks. A flow is applied in full or not at all.
+whole, and yields between batches. A flow is applied in full or not at all. Its caller wraps all
+work in `Arrays.stepwise`.
 """
 
 from __future__ import annotations
@@ -13,15 +14,14 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.core.codecs import NEAR, TERNARY, Bytes, Encoded, codec_of, near
+from p2pfl.core.codecs import TERNARY, Bytes, Encoded, codec_of, near
 from p2pfl.core.exchange.mixing import FlowNorm, Mixing
 from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.parameters.parts import BLOCK, FlowWatcher
 from p2pfl.gossip.rules.low_rank import basis
 from p2pfl.gossip.rules.low_rank.directions import Side
 from p2pfl.gossip.rules.low_rank.shapes import Shapes
-
-_CHUNK = codec_of(NEAR).chunk
 
 type Work = Generator[None, None, bool]
 """Returns whether the flow was admitted."""
@@ -37,51 +37,54 @@ class Asked(NamedTuple):
 
     side: Side
     codes: Bytes
-    bases: list[Vector]
+    bases: list[Array]
 
 
 class Receiver(NamedTuple):
     """One end of a flow; see `mixing.add_flow_step` for the attributes."""
 
-    x: Vector
+    x: Array
     norm: FlowNorm
     watchers: Sequence[FlowWatcher]
     taken: float
+    arrays: Arrays = HOST
 
 
-def request_work(asked: Asked, x: Vector, out: Bytes, rng: np.random.Generator) -> Iterator[None]:
+def request_work(asked: Asked, x: Array, out: Bytes, rng: np.random.Generator) -> Generator[None]:
     """Write the request of x, (d,) float32, and fill in `asked`."""
-    side, shapes = asked.side, asked.side.shapes
-    basis.encode(side.bases, asked.codes)
+    side, shapes, arrays = asked.side, asked.side.shapes, asked.side.arrays
+    basis.encode(shapes, side.bases, asked.codes, arrays)
     out[shapes.basis_at] = asked.codes
-    asked.bases[:] = bases = yield from basis.decoded(shapes, asked.codes)
-    projection = yield from basis.projected(shapes, bases, x)
-    ranges = side.ranges
+    asked.bases[:] = bases = yield from basis.decoded(shapes, asked.codes, arrays)
+    projection = yield from basis.projected(shapes, bases, x, arrays)
     blocks = out[shapes.blocks_at].view(near.REQUEST)
-    for at in chunks(shapes.values, _CHUNK):
+    for at in chunks(shapes.values, arrays.codec_batch):
         if at.start:
             yield
-        near.encode_request(projection[at], ranges.of_blocks[_blocks(at)], rng, blocks[_blocks(at)])
-    out[shapes.statistics_at].view("<f4")[:] = x[shapes.statistics]
+        ranges = side.ranges.of_blocks[_blocks(at)]
+        near.encode_request(projection[at], ranges, rng, blocks[_blocks(at)], arrays)
+    if (statistics := out[shapes.statistics_at].view("<f4")).size:
+        statistics[:] = arrays.get(x[shapes.statistics])
 
 
 def answer(shapes: Shapes, request: Bytes, weight: float, end: Receiver, out: Bytes) -> Work:
     """Mix a request into the responder's model, and write the flow into the zeroed reply `out`."""
-    bases = yield from basis.decoded(shapes, request[shapes.basis_at])
-    projection = yield from basis.projected(shapes, bases, end.x)
+    arrays = end.arrays
+    bases = yield from basis.decoded(shapes, request[shapes.basis_at], arrays)
+    projection = yield from basis.projected(shapes, bases, end.x, arrays)
     reply, asked = np.zeros_like(out), request[shapes.blocks_at].view(near.REQUEST)
     blocks, statistics = _parts_of(shapes, reply)
-    for at in chunks(shapes.values, _CHUNK):
+    for at in chunks(shapes.values, arrays.codec_batch):
         if at.start:
             yield
         flow = blocks.view(near.REPLY)[_blocks(at)]
-        near.encode_reply(asked[_blocks(at)], projection[at], weight, flow)
+        near.encode_reply(asked[_blocks(at)], projection[at], weight, flow, arrays)
     if statistics.size:
         with np.errstate(over="ignore", invalid="ignore"):
-            moved = request[shapes.statistics_at].view("<f4") - end.x[shapes.statistics]
+            moved = request[shapes.statistics_at].view("<f4") - arrays.get(end.x[shapes.statistics])
             moved *= np.float32(weight * near.CARRIED)  # as far as the other values go
         statistics[:] = moved.view(np.uint32) >> 16
-    if (flows := (yield from _decoded(shapes, reply, end.norm))) is None:
+    if (flows := (yield from _decoded(shapes, reply, end))) is None:
         return False
     out[:] = reply
     yield from _apply(shapes, bases, *flows, end, 1)
@@ -91,8 +94,9 @@ def answer(shapes: Shapes, request: Bytes, weight: float, end: Receiver, out: By
 def subtract(asked: Asked, reply: Bytes, end: Receiver, close: Callable[[], None]) -> Work:
     """Subtract a reply's flow from the initiator's model, and `close` its exchange."""
     shapes, ranges = asked.side.shapes, asked.side.ranges
-    bases = list(asked.bases) or (yield from basis.decoded(shapes, asked.codes))
-    flows = yield from _decoded(shapes, reply, end.norm)
+    bases = list(asked.bases) if asked.side.arrays is end.arrays else []
+    bases = bases or (yield from basis.decoded(shapes, asked.codes, end.arrays))
+    flows = yield from _decoded(shapes, reply, end)
     if flows is not None:
         blocks = _parts_of(shapes, reply)[0].view(near.REPLY)
         ranges.update(np.arange(len(blocks)), blocks)
@@ -112,45 +116,48 @@ def _parts_of(shapes: Shapes, reply: Bytes) -> tuple[Bytes, NDArray[np.uint16]]:
 
 
 def _decoded(
-    shapes: Shapes, reply: Bytes, norm: FlowNorm
-) -> Generator[None, None, tuple[Vector, Vector] | None]:
-    """Return the flows of the projection and the statistics; None if `norm` does not admit them."""
-    blocks, halves = _parts_of(shapes, reply)
+    shapes: Shapes, reply: Bytes, end: Receiver
+) -> Generator[None, None, tuple[Array, Vector] | None]:
+    """Return the flows of the projection and the statistics; None if the norm is not admitted."""
+    (blocks, halves), arrays = _parts_of(shapes, reply), end.arrays
     statistics = (halves.astype(np.uint32) << 16).view(np.float32)
-    flow, size = np.empty(shapes.values, np.float32), math.inf
+    flow, size = arrays.empty(shapes.values), math.inf
     if near.is_finite_reply(blocks):
         ternary = Encoded(TERNARY, shapes.values, blocks)
-        for at in chunks(shapes.values, _CHUNK):
+        for at in chunks(shapes.values, arrays.codec_batch):
             if at.start:
                 yield
-            flow[at] = ternary.values(at)
-        size = squared(flow) + squared(statistics)
+            flow[at] = near.decode_reply(ternary.chunk(at), at.stop - at.start, arrays)
+        size = float(arrays.squared(flow)) + squared(statistics)
     if not math.isfinite(size):
-        norm.is_cut = True
+        end.norm.is_cut = True
         return None
-    return (flow, statistics) if norm.try_add(size) else None
+    return (flow, statistics) if end.norm.try_add(size) else None
 
 
 def _apply(
     shapes: Shapes,
-    bases: Sequence[Vector],
-    flow: Vector,
+    bases: Sequence[Array],
+    flow: Array,
     statistics: Vector,
     end: Receiver,
     sign: int,
 ) -> Iterator[None]:
-    def move(at: slice, values: Vector) -> None:
-        share = values if end.taken == 1 else values * np.float32(end.taken)
-        (np.add if sign > 0 else np.subtract)(end.x[at], share, out=end.x[at])
+    def move(at: slice, values: Array) -> None:
+        part, share = end.x[at], values if end.taken == 1 else values * float(end.taken)
+        if sign > 0:
+            part += share
+        else:
+            part -= share
         for watch in end.watchers:
             watch(at, values, sign)
 
-    for at, values in basis.lifted(shapes, bases, flow):
+    for at, values in basis.lifted(shapes, bases, flow, end.arrays):
         if at.start:
             yield
         move(at, values)
     if statistics.size:
-        move(shapes.statistics, statistics)
+        move(shapes.statistics, end.arrays.put(statistics))
 
 
 class WholeMixing(Mixing):

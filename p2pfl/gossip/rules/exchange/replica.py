@@ -12,9 +12,9 @@ A stale model's own weights keep a small share in the new ones (`staleness.py`).
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import cached_property
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -34,8 +34,9 @@ from p2pfl.core.exchange.mixing import (
 from p2pfl.core.generations import NEGLIGIBLE_AGE, age_of, generation_of, is_behind, steps_of
 from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.parameters.halves import Estimate
-from p2pfl.core.parameters.parts import Part, Values, size_of, values_of
+from p2pfl.core.parameters.parts import Part, size_of, values_of
 from p2pfl.core.update.base import Delta
 from p2pfl.core.weights import Cause, Weights
 from p2pfl.core.wire.messages import (
@@ -139,9 +140,25 @@ class Replica:
         if self.filter.has_scale:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self._rng = rng
+        self._flows_under_way = 0
 
     @property
-    def x(self) -> Vector:
+    def arrays(self) -> Arrays:
+        """Where x lies, and all that is computed from it."""
+        return self.weights.arrays
+
+    def place_on(self, arrays: Arrays) -> None:
+        """Move all vectors, right after an update; nothing moves while a flow is changing them."""
+        if self._flows_under_way:
+            return
+        self.weights.place_on(arrays)
+        self.rule.place_on(arrays)
+        self.mean.place_on(arrays)
+        if self.directions is not None:
+            self.directions = Directions(self.directions.shapes, self._rng, arrays)
+
+    @property
+    def x(self) -> Array:
         """The weights as gossip changes them in place; all other code reads `weights`."""
         return self.weights.writable()
 
@@ -170,15 +187,18 @@ class Replica:
         """Whether a large model is being fetched; meanwhile the node mixes nothing."""
         return self.catching_up.is_downloading
 
+    @property
+    def has_mean(self) -> bool:
+        """False for a node that has never mixed, or has learnt nearly all since it last did."""
+        return self.mean.exists and not is_behind(self.mean.age, self.age, NEGLIGIBLE_AGE)
+
     def swarm_model(self) -> Vector:
         """Return the estimate of the swarm's mean, (d,) float32; copy it to keep it.
 
-        A node that has never mixed, or has learnt nearly all since it last did, gives its own.
+        Unless the node `has_mean`, it gives its own weights.
         """
-        mean = self.mean
-        if mean.weights is None or is_behind(mean.age, self.age, NEGLIGIBLE_AGE):
-            return self.weights.read()
-        return mean.weights
+        mean = self.mean.weights if self.has_mean else None
+        return self.weights.read() if mean is None else mean
 
     def snapshot(self, codec: str, now: float) -> Snapshot:
         """Return the current weights, encoded with `codec`.
@@ -186,7 +206,7 @@ class Replica:
         The caller exhausts `snapshot.work` before reading, and releases it with a `with` block.
         """
         return self.snapshots.acquire(
-            self.x,
+            self._values(),
             codec,
             version=self.weights.version,
             age=self.age,
@@ -198,23 +218,24 @@ class Replica:
         """As `snapshot`, for a part of the weights or for the near codec."""
         if not part and codec != NEAR:
             return self.snapshot(codec, now)
-        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
+        encoded = self.snapshots.blank(codec, size_of(self.weights.size, part), part)
         work = iter(self._encoding(encoded))
         return Snapshot(encoded, self.weights.version, self.age, self.own_steps, now, work, users=1)
 
     @cached_property
     def ranges(self) -> near.Ranges:
         """Of the near codec."""
-        return near.Ranges(self.x)
+        return near.Ranges(self.weights.read())
 
-    def _values(self, part: bytes) -> Values:
-        return values_of(self.x, part) if part else self.x
+    def _values(self, part: bytes = b"") -> Any:
+        """Return the `Values` of a part of x, for code that works on the host."""
+        return self.arrays.on_host(values_of(self.x, part))
 
     def model(self, codec: str, part: bytes = b"") -> tuple[Model, Mixing | None]:
         """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""
         if self.age == 0:
             return Model(0, None), None
-        encoded = self.snapshots.blank(codec, size_of(self.x.size, part), part)
+        encoded = self.snapshots.blank(codec, size_of(self.weights.size, part), part)
         return Model(self.age, encoded), self._encoding(encoded)
 
     def earlier_model(self, weights: Vector, age: int, request: Pull) -> tuple[Model, Mixing]:
@@ -226,11 +247,12 @@ class Replica:
 
     def _encoding(self, encoded: Encoded, weights: Vector | None = None) -> Mixing:
         """Return the work of encoding these weights, or the current ones, into `encoded`."""
-        weights = self.x if weights is None else weights
-        x = Part(weights, encoded.part) if encoded.part or encoded.codec == NEAR else weights
+        whole, arrays = (self.x, self.arrays) if weights is None else (weights, HOST)
+        is_in_blocks = encoded.part or encoded.codec == NEAR
+        x = arrays.on_host(Part(whole, encoded.part) if is_in_blocks else whole)
 
         def step(at: slice) -> bool:
-            if isinstance(x, Part) and encoded.codec == NEAR:
+            if encoded.codec == NEAR:
                 ranges = self.ranges.of_blocks[x.blocks(at)]
                 near.encode_request(x[at], ranges, self._rng, encoded.chunk(at).view(near.REQUEST))
             else:
@@ -244,7 +266,7 @@ class Replica:
     def drift(self) -> Estimate | None:
         """Return what the next cycle's steps subtract; see `UpdateRule.push`."""
         if (norms := self.rule.batch_norm) is not None:
-            norms.begin_cycle(self.x, self.age)
+            norms.begin_cycle(self._values(), self.age)
         return self.rule.push(self.mixes)
 
     def pace(self, now: float) -> float:
@@ -263,13 +285,25 @@ class Replica:
         """Add a training update: x += delta, u += K, h += K.
 
         Args:
-            delta: (d,) float32, finite.
+            delta: (d,) float32, finite, where x lies.
             steps: K.
             learning_rate: eta.
             lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
             share: by which `delta` has been scaled.
             cycle_steps: of the whole cycle, if the update is only a part of it.
         """
+        adding = self._apply(delta, steps, learning_rate, lineage, share, cycle_steps)
+        return self.arrays.stepwise(adding)
+
+    def _apply(
+        self,
+        delta: Delta,
+        steps: int,
+        learning_rate: float,
+        lineage: int,
+        share: float,
+        cycle_steps: int | None,
+    ) -> Generator[None]:
         if self.directions is not None and lineage == self.lineage:
             directions = self.directions.for_next_update()
             yield from directions.follow(delta)
@@ -278,14 +312,14 @@ class Replica:
             return
         self.weights.on_written()
         rates = learning_rate * steps
-        before = None if self.updates_at is None else self.x[self.updates_at[0]]
+        before = None if self.updates_at is None else self._values()[self.updates_at[0]]
         update_norm = yield from self.rule.add(self.x, delta, rates, share, self.mixes)
         self.weights.on_written()
         if lineage != self.lineage:
             return
         if before is not None and self.updates_at is not None:
             places, total = self.updates_at
-            total += self.x[places] - before
+            total += self._values()[places] - before
         if not self.is_giving_way:
             self.weights.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
@@ -296,10 +330,10 @@ class Replica:
         if self.filter.has_scale:
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
             of_x = 0.0
-            for at in chunks(self.x.size):
+            for at in chunks(self.weights.size, self.arrays.batch):
                 if at.start:
                     yield
-                of_x += squared(self.x[at])
+                of_x += self.arrays.squared(self.x[at])
             self.distances.record_norm(math.sqrt(of_x))
 
     def count_steps(self, steps: int, seconds: float) -> None:
@@ -315,9 +349,7 @@ class Replica:
 
     def raise_generation(self, generation: int) -> None:
         """Go on with the same model, and the same estimate of the mean, in a higher generation."""
-        if self.mean.weights is not None and generation_of(self.mean.age) == generation_of(
-            self.age
-        ):
+        if self.mean.exists and generation_of(self.mean.age) == generation_of(self.age):
             self.mean.age = age_of(generation, steps_of(self.mean.age))
         self.weights.age = age_of(generation, steps_of(self.age))
         self.weights.on_written()  # snapshots have the age
@@ -333,6 +365,10 @@ class Replica:
                 x[at] += moved[at]
                 yield
             self._on_mixed(b"")
+
+    def _on_flow_ended(self, part: bytes) -> None:
+        self._flows_under_way -= 1
+        self._on_mixed(part)
 
     def _on_mixed(self, part: bytes) -> None:
         self.weights.on_written()
@@ -362,7 +398,7 @@ class Replica:
     def _on_replaced(self, cause: Cause) -> None:
         if self.filter.has_scale and not self.distances.norm:
             # a node that began with zeros would judge distances by its first, tiny one
-            self.distances.record_norm(math.sqrt(squared(self.x)))
+            self.distances.record_norm(math.sqrt(squared(self.weights.read())))
         if not (KEPT[cause].mean and self.mean.is_current(self.age)):
             self.mean = SwarmMean()
         self.catching_up.on_replaced()
@@ -370,7 +406,9 @@ class Replica:
         self.rule.reset(self.mixes)
         if (norms := self.rule.batch_norm) is not None:
             keeps = KEPT[cause].offsets
-            norms.on_replaced(self.x, keeps_offsets=keeps, is_peers_model=cause.is_peers_model)
+            norms.on_replaced(
+                self._values(), keeps_offsets=keeps, is_peers_model=cause.is_peers_model
+            )
 
     def kept_share(self, others_age: int, *, has_slept: bool = False) -> float:
         """Return the share of the own model that remains when it catches up with this age."""
@@ -386,10 +424,10 @@ class Replica:
         Work in progress finishes on the old array. Of two concurrent replacements, the first to
         complete wins. Without a cause, the model is a peer's.
         """
-        lineage, fresh = self.lineage, np.empty_like(self.x)
+        lineage, fresh = self.lineage, HOST.empty(self.weights.size)
 
         def copy(at: slice) -> bool:
-            fresh[at] = caught_up(self.x[at], model.values(at), kept)
+            fresh[at] = caught_up(self._values()[at], model.values(at), kept)
             return True
 
         def finalize(is_whole: bool) -> None:
@@ -413,7 +451,7 @@ class Replica:
             ages = sorted(model.age for model in usable)
             stack = np.stack([model.payload.values() for model in usable if model.payload])
             yield
-            median = np.empty_like(self.x)
+            median = HOST.empty(self.weights.size)
             for at in chunks(median.size):
                 median[at] = np.median(stack[:, at], axis=0)
                 yield

@@ -61,10 +61,10 @@ class ResponderEnd(End):
 
     def misfit(self, payload: Encoded) -> Refused | None:
         """Return a refusal if a request's payload is not this model or a part of it."""
-        expected = size_of(self.x.size, payload.part) if payload.part else self.x.size
+        expected = size_of(self.weights.size, payload.part) if payload.part else self.weights.size
         if payload.codec == LOW_RANK:
             try:
-                expected = unpack_shapes(payload.shapes, self.x.size).request_nbytes
+                expected = unpack_shapes(payload.shapes, self.weights.size).request_nbytes
             except WireError as error:
                 return Refused(Reason.SHAPE, str(error))
         if payload.size != expected:
@@ -136,7 +136,7 @@ class ResponderEnd(End):
         if verdict.refusal is not None:
             return verdict.refusal, verdict.result, None
         self._raise_age(request.age)
-        mine = self.snapshots.blank(request.payload.codec, self.x.size)
+        mine = self.snapshots.blank(request.payload.codec, self.weights.size)
         reply = ModelReply(request.seq, self.age, self.own_steps, mine)
         return reply, verdict.result, self._encoding(mine)
 
@@ -160,7 +160,7 @@ class ResponderEnd(End):
             Steps(self.age, self.own_steps, self.cycle_steps),
             Steps(request.age, request.own_steps, request.cycle_steps),
             self.surroundings,
-            share=1.0 if is_whole else CARRIED.get(payload.codec, 1.0) * values / self.x.size,
+            share=1.0 if is_whole else CARRIED.get(payload.codec, 1.0) * values / self.weights.size,
             delay=request.lag_cycles,
             delay_s=max(self.times.of(peer).small.mean_s, request.lag_cycles * self.cycle_s),
             now=now,
@@ -242,7 +242,7 @@ class ResponderEnd(End):
         def finalize(is_whole: bool) -> None:
             cached.is_mixing = False
             self._is_projecting &= shapes is None
-            self._on_mixed(received.part)
+            self._on_flow_ended(received.part)
             if is_whole:
                 self.filter.on_mixed(norm.norm / weight)
 
@@ -251,12 +251,12 @@ class ResponderEnd(End):
         watchers = self._watchers(peer, flow, taken, shapes)
         result = MixResult(Outcome.FLOW, weight, delay, norm)
         if shapes is not None:
-            end = Receiver(self.x, norm, watchers, taken)
+            end = Receiver(self.x, norm, watchers, taken, self.arrays)
             work = low_rank_flows.answer(shapes, received.data, weight, end, payload.data)
             self._is_projecting = True
-            return flow, result, WholeMixing(received, work, finalize)
+            return flow, result, WholeMixing(received, self.arrays.stepwise(work), finalize)
         if received.codec == NEAR:
-            part = Part(self.x, received.part)
+            part = self.arrays.on_host(Part(self.x, received.part))
             step = add_near_flow_step(
                 part, received, payload, weight, self.ranges, norm, watchers, taken
             )
@@ -266,7 +266,9 @@ class ResponderEnd(End):
         return flow, result, Mixing(received, step, finalize, is_reply=payload is received)
 
     def _shapes_of(self, request: Encoded) -> Shapes | None:
-        return unpack_shapes(request.shapes, self.x.size) if request.codec == LOW_RANK else None
+        return (
+            unpack_shapes(request.shapes, self.weights.size) if request.codec == LOW_RANK else None
+        )
 
     def _meeting(self, peer: str, request: Exchange, newest_steps: int) -> Meeting:
         times = self.times.of(peer)

@@ -20,13 +20,13 @@ projected matrix counts `_LOW_RANK_REACH` times, between one and two.
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import numpy as np
 
 from p2pfl.core.generations import is_behind, steps_of
-from p2pfl.core.parameters import Vector, chunks, squared
+from p2pfl.core.parameters import Vector, chunks
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays, Placed
 from p2pfl.core.parameters.parts import FlowWatcher, unit_of, units_in, units_of, values_of
 from p2pfl.gossip.rules.low_rank.shapes import Shapes
 
@@ -45,7 +45,6 @@ class SwarmMean:
     """The estimate of one node; the arguments continue one from a checkpoint.
 
     Attributes:
-        weights: m, (d,) float32, changed in place; None until the node has mixed.
         age: that of the own model at the latest flow.
         models_seen: how many times flows have covered the model.
         is_in_parts: whether the latest flow covered only a part.
@@ -54,20 +53,35 @@ class SwarmMean:
     """
 
     def __init__(self, weights: Vector | None = None, age: int = 0, models_seen: float = 0) -> None:
-        self.weights = weights
+        self._placed = None if weights is None else Placed(weights)
         self.age = 0 if weights is None else age
         self.models_seen = models_seen
         self.is_in_parts = False
         self.missed_steps = 0.0
-        self._unit_steps = _alike(weights, age)
+        self._unit_steps = _alike(0 if weights is None else weights.size, age)
+
+    @property
+    def exists(self) -> bool:
+        """Whether the node has mixed."""
+        return self._placed is not None
+
+    @property
+    def weights(self) -> Vector | None:
+        """m, as `Weights.read` gives x; None unless it `exists`."""
+        return None if self._placed is None else self._placed.read()
+
+    def place_on(self, arrays: Arrays) -> None:
+        """Move to these arrays, with x."""
+        if self._placed is not None:
+            self._placed = self._placed.placed_on(arrays)
 
     def is_current(self, age: int) -> bool:
         """Whether there is an estimate, and it has most of the training of a model of this age."""
-        return self.weights is not None and not is_behind(self.age, age, _OUTDATED_AGE)
+        return self.exists and not is_behind(self.age, age, _OUTDATED_AGE)
 
     def watch(
         self,
-        x: Vector,
+        x: Array,
         part: bytes,
         *,
         reach: float,
@@ -76,6 +90,7 @@ class SwarmMean:
         importance: float = 1.0,
         sent: Vector | None = None,
         shapes: Shapes | None = None,
+        arrays: Arrays = HOST,
     ) -> FlowWatcher:
         """Return what updates the estimate from a flow into a part of x.
 
@@ -85,58 +100,58 @@ class SwarmMean:
             taken: the share of the flow by which x moves.
             importance: of this sample, beside the usual one.
             sent: the part of x from which the flow leads, if x has trained on since.
-            shapes: of a low-rank flow, which arrives in their chunks.
+            shapes: of a low-rank flow, which arrives in their batches.
+            arrays: where x lies. A flow may lie there or on the host, and `sent` on the host.
         """
-        gained = age - self.age
-        if self.weights is None or not self.is_current(age):
+        gained, size, placed = age - self.age, len(x), self._placed
+        if placed is None or not self.is_current(age):
             gained = steps_of(age) - steps_of(self.age)  # the generations may differ
-            if self.weights is None:
-                self.weights = np.empty_like(x)
-            self.weights[:], self.models_seen = x, 0
-            self._unit_steps = _alike(x, age)
-        own = values_of(x, part) if part else x
+            placed = self._placed = placed or Placed.blank(size, arrays)
+            with arrays.working():
+                placed.values[:], self.models_seen = x, 0
+            self._unit_steps = _alike(size, age)
+        own, mean = values_of(x, part), values_of(placed.values, part)
         if sent is not None:
-            own, taken = sent, 0.0
-        mean = values_of(self.weights, part) if part else self.weights
+            own, taken = arrays.put(sent), 0.0
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON)
-        self.models_seen += own.size / x.size
-        self.missed_steps = max(self.missed_steps * (1 - own.size / x.size / _HORIZON), gained)
-        self.is_in_parts = own.size < x.size
+        self.models_seen += len(own) / size
+        self.missed_steps = max(self.missed_steps * (1 - len(own) / size / _HORIZON), gained)
+        self.is_in_parts = len(own) < size
         self.age = age
-        self._renew_outdated(self.weights, x, part, horizon)
+        with arrays.working():
+            self._renew_outdated(placed.values, x, part, horizon)
+        placed.on_written()
         far = reach * _LOW_RANK_REACH if shapes else reach
 
-        def watching(at: slice, flow: Vector, sign: int) -> None:
-            with np.errstate(over="ignore", invalid="ignore"):
-                move = own[at] - mean[at]
-                if far != taken:  # x has moved already
-                    move += np.float32(sign * (far - taken)) * flow
-                for exact in shapes.unprojected_in(at) if shapes else ():
-                    move[exact] += np.float32(sign * (reach - far)) * flow[exact]
-            if not math.isfinite(squared(move)):  # x has overflowed, and will be rolled back
-                return
-            move *= min(importance / horizon, 1)
-            mean[at] += move
+        def watching(at: slice, flow: Array, sign: int) -> None:
+            with arrays.working():
+                flow = arrays.put(flow)
+                with np.errstate(over="ignore", invalid="ignore"):
+                    move = own[at] - mean[at]
+                    if far != taken:  # x has moved already
+                        move += flow * float(sign * (far - taken))
+                    for exact in shapes.unprojected_in(at) if shapes else ():
+                        piece = move[exact]
+                        piece += flow[exact] * float(sign * (reach - far))
+                move = arrays.finite_or_zeros(move)  # x may have overflowed, and is rolled back
+                move *= min(importance / horizon, 1)
+                mean[at] += move
+            placed.on_written()
 
         return watching
 
-    def approach(self, x: Vector, share: float) -> Iterator[None]:
+    def approach(self, x: Array, share: float) -> Iterator[None]:
         """Move the estimate, if there is one, by this share of its distance to x."""
-        if (mean := self.weights) is None:
-            return
-        for at in chunks(x.size):
-            move = x[at] - mean[at]
-            if math.isfinite(squared(move)):
-                mean[at] += np.float32(share) * move
-            yield
+        placed = self._placed
+        return iter(()) if placed is None else placed.arrays.stepwise(_approach(placed, x, share))
 
-    def _renew_outdated(self, mean: Vector, x: Vector, part: bytes, horizon: float) -> None:
+    def _renew_outdated(self, mean: Array, x: Array, part: bytes, horizon: float) -> None:
         """Follow how much training each unit has, and set those that lack too much to x.
 
         Where flows cover small parts, most units would otherwise stay nearly untrained for long.
         """
         steps, of_units = steps_of(self.age), self._unit_steps
-        covered = units_of(x.size, part) if part else slice(None)
+        covered = units_of(len(x), part) if part else slice(None)
         of_units[covered] += (steps - of_units[covered]) / horizon
         if not part:
             return
@@ -144,11 +159,18 @@ class SwarmMean:
         is_outdated = of_units < share * steps
         is_outdated[covered] = False
         of_units[is_outdated] = steps
-        unit = unit_of(x.size)
-        for start in np.flatnonzero(is_outdated) * unit:
-            mean[start : start + unit] = x[start : start + unit]
+        edges = np.flatnonzero(np.diff(is_outdated, prepend=False, append=False))
+        for start, stop in (edges * unit_of(len(x))).reshape(-1, 2).tolist():
+            mean[start:stop] = x[start:stop]
 
 
-def _alike(weights: Vector | None, age: int) -> Vector:
+def _approach(mean: Placed, x: Array, share: float) -> Generator[None]:
+    for at in chunks(len(x), mean.arrays.batch):
+        mean.values[at] += mean.arrays.finite_or_zeros(x[at] - mean.values[at]) * share
+        mean.on_written()
+        yield
+
+
+def _alike(size: int, age: int) -> Vector:
     """Return the steps of this age, once for each unit of a model."""
-    return np.full(0 if weights is None else units_in(weights.size), steps_of(age), np.float32)
+    return np.full(size and units_in(size), steps_of(age), np.float32)

@@ -44,10 +44,13 @@ class ExchangeBudget:
 
     Attributes:
         ranks: the model's shapes at each rank that it may use.
+        measured_s: the cost of a cycle of low rank on a device, for which there is no table;
+            None on the host.
     """
 
     def __init__(self, ranks: dict[int, Shapes], exchanges: int = 1) -> None:
         self.ranks = ranks
+        self.measured_s: float | None = None
         shapes = ranks[RANK]
         size = shapes.size
         self._exchanges = exchanges
@@ -78,7 +81,8 @@ class ExchangeBudget:
                 Basis.LINK_RATE: kind.nbytes / rate,
             }
             cycle_s = max(waits.values())  # the pace adds what it measures of the processor
-            waits[Basis.PROCESSOR] = kind.cost_s / SHARE
+            cost_s = self.measured_s if kind.codec == LOW_RANK else None
+            waits[Basis.PROCESSOR] = (kind.cost_s if cost_s is None else cost_s) / SHARE
             basis = max(waits, key=waits.__getitem__)
             choice = ExchangeChoice(kind.codec, 1.0, basis, cycle_s)
             options.append((kind.worth / waits[basis], waits[basis], choice))

@@ -1,20 +1,17 @@
 """A basis for each matrix of a model: its four-bit codes, and the model's products with it.
 
 A *factor* has one row for each direction. A basis lies along one side of its matrix, and that
-matrix's part of the projection along the other. All work on a whole model yields between chunks.
+matrix's part of the projection along the other. All work on a whole model yields between batches.
 """
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator, Sequence
-from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 
 from p2pfl.core.codecs import Bytes
-from p2pfl.core.parameters import CHUNK, Vector
-from p2pfl.core.parameters.matmul import matmul
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.update.base import Delta
 from p2pfl.gossip.rules.low_rank.shapes import Shapes
 
@@ -24,81 +21,113 @@ _RIDGE = 0.5
 """Beside squared codes, whose sum is at least 49 in each direction of an honest basis."""
 
 
-def orthonormalised(directions: NDArray[Any], ridge: float) -> Vector:
-    """Return Gram-Schmidt's basis of (rank, n) directions, by a Cholesky factorisation.
+def stacks(sizes: Sequence[int], arrays: Arrays) -> Iterator[list[int]]:
+    """Yield the numbers of factors that have the same size, and fit into a quarter of a batch.
+
+    A stack takes as many calls as one factor, and calls are most of a device's time here.
+    """
+    alike: dict[int, list[int]] = {}
+    for number, size in enumerate(sizes):
+        alike.setdefault(size, []).append(number)
+    for size, numbers in alike.items():
+        most = max(arrays.batch // 4 // size, 1)
+        for first in range(0, len(numbers), most):
+            yield numbers[first : first + most]
+
+
+def stacked(factors: Sequence[Array], numbers: Sequence[int], arrays: Arrays) -> Array:
+    """Return those with these numbers as one array, which must not be changed."""
+    chosen = [factors[number] for number in numbers]
+    return chosen[0][None] if len(chosen) == 1 else arrays.xp.stack(chosen)
+
+
+def orthonormalised(directions: Array, ridge: float, arrays: Arrays = HOST) -> Array:
+    """Return Gram-Schmidt's bases of (k, rank, n) directions, by Cholesky factorisations.
 
     The ridge shrinks a direction that the earlier ones nearly span, in place of blowing up its
     rounding. So whatever the directions, projecting on the result never lengthens a vector.
     """
-    wide = directions.astype(np.float64)
-    gram = matmul(wide, wide.T)
-    gram.flat[:: len(gram) + 1] += ridge + 1e-13 * gram.trace()
-    return matmul(np.linalg.inv(np.linalg.cholesky(gram)), wide).astype(np.float32)
+    xp = arrays.xp
+    wide = arrays.cast(directions, xp.float64)
+    grams = arrays.matmul(wide, wide.mT)
+    identity = xp.eye(wide.shape[1], dtype=xp.float64, device=arrays.device)
+    grams += identity * (ridge + 1e-13 * (grams * identity).sum(axis=(1, 2), keepdims=True))
+    return arrays.cast(arrays.matmul(arrays.inverse_cholesky(grams), wide), xp.float32)
 
 
-def encode(bases: Sequence[Vector], out: Bytes) -> None:
+def encode(shapes: Shapes, bases: Sequence[Array], out: Bytes, arrays: Arrays = HOST) -> None:
     """Write the codes of (rank, side) bases; a direction's length is not kept."""
-    codes, done = np.full(2 * out.size, _ZERO, np.uint8), 0
-    for basis in bases:
-        scaled = basis * (_LARGEST_CODE / (np.abs(basis).max(axis=1, keepdims=True) + 1e-30))
+    xp, sizes, found = arrays.xp, shapes.basis_sizes, dict[int, Array]()
+    for numbers in stacks(sizes, arrays):
+        stack = stacked(bases, numbers, arrays)
+        scaled = stack * (_LARGEST_CODE / (xp.amax(xp.abs(stack), axis=2, keepdims=True) + 1e-30))
         scaled += _ZERO + 0.5
-        codes[done : done + basis.size] = scaled.ravel()
-        done += basis.size
-    np.bitwise_or(codes[: out.size], codes[out.size :] << 4, out=out)
+        flat = arrays.cast(scaled, xp.uint8).reshape(len(numbers), -1)
+        found.update(zip(numbers, flat, strict=True))
+    padding = xp.full((2 * out.size - sum(sizes),), _ZERO, dtype=xp.uint8, device=arrays.device)
+    codes = xp.concatenate([*map(found.get, range(len(sizes))), padding])
+    out[:] = arrays.get(codes[: out.size] | codes[out.size :] << 4)
 
 
-def decoded(shapes: Shapes, data: Bytes) -> Generator[None, None, list[Vector]]:
+def decoded(
+    shapes: Shapes, data: Bytes, arrays: Arrays = HOST
+) -> Generator[None, None, list[Array]]:
     """Return the orthonormal bases of these codes. Any bytes give bases that are safe to use."""
-    codes = np.concatenate([data & 15, data >> 4]).view(np.int8) - np.int8(_ZERO)
-    bases, done, yielded_at = [], 0, 0
-    for matrix in shapes.matrices:
-        if done - yielded_at > CHUNK // 4:
-            yielded_at = done
+    xp, sizes, packed = arrays.xp, shapes.basis_sizes, arrays.put(data)
+    codes = xp.concatenate([packed & 15, packed >> 4]).view(xp.int8) - _ZERO
+    of_matrices, bases, worked = arrays.split(codes[: sum(sizes)], sizes), dict[int, Array](), 0
+    for numbers in stacks(sizes, arrays):
+        if worked > arrays.batch // 4:
+            worked = 0
             yield
-        own = codes[done : done + shapes.rank * matrix.sides[1]]
-        bases.append(orthonormalised(own.reshape(shapes.rank, -1), _RIDGE))
-        done += own.size
-    return bases
+        stack = stacked(of_matrices, numbers, arrays).reshape(len(numbers), shapes.rank, -1)
+        bases.update(zip(numbers, orthonormalised(stack, _RIDGE, arrays), strict=True))
+        worked += len(numbers) * sizes[numbers[0]]
+    return [bases[number] for number in range(len(sizes))]
 
 
-def factors_in(shapes: Shapes, projection: Vector) -> list[Vector]:
+def factors_in(shapes: Shapes, projection: Array) -> list[Array]:
     """Return a view of each matrix's part of a projection, (rank, other side)."""
     return [projection[at].reshape(shapes.rank, -1) for at in shapes.places]
 
 
-def projected(shapes: Shapes, bases: Sequence[Vector], x: Delta) -> Generator[None, None, Vector]:
+def projected(
+    shapes: Shapes, bases: Sequence[Array], x: Delta, arrays: Arrays = HOST
+) -> Generator[None, None, Array]:
     """Return the projection of a model or an update, (shapes.values,)."""
-    projection = np.zeros(shapes.values, np.float32)
+    projection = arrays.zeros(shapes.values)
     factors = factors_in(shapes, projection)
-    for at, pieces in shapes.chunks:
+    for at, pieces in shapes.batches(arrays.batch):
         if at.start:
             yield
-        values = x[at]
+        parts = arrays.split(x[at], [one.at.stop - one.at.start for one in pieces])
         with np.errstate(over="ignore", invalid="ignore"):
-            for number, rows, inside in pieces:
+            for (number, rows, _), values in zip(pieces, parts, strict=True):
                 if number is None:
-                    projection[rows] = values[inside]
+                    projection[rows] = values
                     continue
                 matrix, product = shapes.matrices[number], factors[number]
-                block = values[inside].reshape(-1, matrix.columns)
+                block = values.reshape(-1, matrix.columns)
                 if matrix.has_basis_over_rows:
-                    product += matmul(block.T, bases[number][:, rows].T).T
+                    product += arrays.matmul(block.T, bases[number][:, rows].T).T
                 else:
-                    product[:, rows] += matmul(block, bases[number].T).T
+                    product[:, rows] = arrays.matmul(block, bases[number].T).T
     return projection
 
 
-def lifted(shapes: Shapes, bases: Sequence[Vector], flow: Vector) -> Iterator[tuple[slice, Vector]]:
-    """Yield the chunks of the model's move whose projection is `flow`, with their places."""
+def lifted(
+    shapes: Shapes, bases: Sequence[Array], flow: Array, arrays: Arrays = HOST
+) -> Iterator[tuple[slice, Array]]:
+    """Yield the batches of the model's move whose projection is `flow`, with their places."""
     factors = factors_in(shapes, flow)
-    for at, pieces in shapes.chunks:
-        move = np.empty(at.stop - at.start, np.float32)
-        for number, rows, inside in pieces:
+    for at, pieces in shapes.batches(arrays.batch):
+        moves = []
+        for number, rows, _ in pieces:
             if number is None:
-                move[inside] = flow[rows]
+                moves.append(flow[rows])
                 continue
             left, right = factors[number], bases[number]
             if shapes.matrices[number].has_basis_over_rows:
                 left, right = right, left
-            move[inside] = matmul(left[:, rows].T, right).ravel()
-        yield at, move
+            moves.append(arrays.matmul(left[:, rows].T, right).reshape(-1))
+        yield at, moves[0] if len(moves) == 1 else arrays.xp.concatenate(moves)

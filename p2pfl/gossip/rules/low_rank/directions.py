@@ -14,8 +14,8 @@ from collections.abc import Generator, Iterator
 import numpy as np
 
 from p2pfl.core.codecs import near
-from p2pfl.core.parameters import CHUNK, Vector
-from p2pfl.core.parameters.parts import BLOCK
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
+from p2pfl.core.parameters.parts import BLOCK, block_products
 from p2pfl.core.update.base import Delta
 from p2pfl.gossip.rules.low_rank import basis
 from p2pfl.gossip.rules.low_rank.shapes import Shapes
@@ -27,7 +27,7 @@ _UNWANTED_MAX = 8
 _RANGE_PER_UPDATE, _RANGE_LEAST = 10, 1e-6
 """Two models are a few updates apart. Ranges that only learnt from replies would lag while updates
 grow, and the blocks that differ most would not flow."""
-_KEPT = np.float32(1e-5)
+_KEPT = 1e-5
 """The share of the previous directions, which stay where an update has a lower rank."""
 
 
@@ -39,37 +39,42 @@ class Side:
         ranges: of the near codec, for the projection on these bases.
     """
 
-    def __init__(self, shapes: Shapes) -> None:
-        self.shapes = shapes
-        self.bases: list[Vector] = []
+    def __init__(self, shapes: Shapes, arrays: Arrays = HOST) -> None:
+        self.shapes, self.arrays = shapes, arrays
+        self.bases: list[Array] = []
         self.ranges = near.Ranges(np.zeros(shapes.values, np.float32))
         self.ranges.of_blocks[:] = _RANGE_LEAST
 
     def draw(self, rng: np.random.Generator) -> None:
         """Take random directions, which are not orthonormal yet."""
         sizes = [(self.shapes.rank, one.sides[1]) for one in self.shapes.matrices]
-        self.bases = [rng.standard_normal(size, np.float32) for size in sizes]
+        self.bases = [self.arrays.put(rng.standard_normal(size, np.float32)) for size in sizes]
 
-    def widen_ranges(self, projection: Vector) -> None:
+    def widen_ranges(self, projection: Array) -> None:
         """Make room for the distance that an update with this projection brings."""
         with np.errstate(all="ignore"):
-            squares = np.add.reduceat(np.square(projection), np.arange(0, projection.size, BLOCK))
+            squares = self.arrays.get(block_products(projection, projection, self.arrays))
         sizes = np.sqrt(np.where(squares < np.inf, squares, 0) / BLOCK)
         np.maximum(self.ranges.of_blocks, _RANGE_PER_UPDATE * sizes, out=self.ranges.of_blocks)
 
-    def turn_to(self, factors: list[Vector]) -> Generator[None, None, bool]:
-        """Take the directions of these factors, which it overwrites; False if all are zero."""
-        bases, worked, has_any = [], 0, False
-        for factor, earlier in zip(factors, self.bases, strict=True):
-            if worked > CHUNK // 4:
+    def turn_to(self, factors: list[Array]) -> Generator[None, None, Array]:
+        """Take the directions of these factors; return how many are not zero, as an array."""
+        arrays, xp, sizes = self.arrays, self.arrays.xp, self.shapes.basis_sizes
+        bases, worked, moved = dict[int, Array](), 0, 0
+        for numbers in basis.stacks(sizes, arrays):
+            if worked > arrays.batch // 4:
                 worked = 0
                 yield
-            has_any |= _normalise(factor)
-            factor += _KEPT * earlier
-            bases.append(basis.orthonormalised(factor, 1e-30))
-            worked += factor.size
-        self.bases = bases
-        return has_any
+            stack = basis.stacked(factors, numbers, arrays)
+            largest = xp.amax(xp.abs(stack), axis=(1, 2), keepdims=True)
+            has_scale = (largest > 1e-30) & (largest < np.inf)
+            stack = xp.where(has_scale, stack, 0) / xp.where(has_scale, largest, 1)
+            stack += _KEPT * basis.stacked(self.bases, numbers, arrays)
+            bases.update(zip(numbers, basis.orthonormalised(stack, 1e-30, arrays), strict=True))
+            moved += has_scale.sum()
+            worked += len(numbers) * sizes[numbers[0]]
+        self.bases = [bases[number] for number in range(len(sizes))]
+        return moved
 
 
 class Directions:
@@ -79,9 +84,9 @@ class Directions:
         is_current: whether they are those of the latest update, and that has moved a matrix.
     """
 
-    def __init__(self, shapes: Shapes, rng: np.random.Generator) -> None:
+    def __init__(self, shapes: Shapes, rng: np.random.Generator, arrays: Arrays = HOST) -> None:
         self.shapes = shapes
-        self._next, self._other = Side(shapes), Side(shapes.turned)
+        self._next, self._other = Side(shapes, arrays), Side(shapes.turned, arrays)
         self._rng = rng
         self._wanted = deque([shapes], _CHOICES_KEPT)
         self._unwanted = 0
@@ -108,7 +113,7 @@ class Directions:
         shapes = min(self._wanted, key=lambda one: one.rank)
         if shapes is self.shapes:
             return self
-        changed = Directions(shapes, self._rng)
+        changed = Directions(shapes, self._rng, self._next.arrays)
         changed._wanted = self._wanted
         if self._next.shapes.is_turned:  # or a rank that keeps changing would starve that side
             changed.take_turn()
@@ -127,25 +132,14 @@ class Directions:
             yield from _iterate(delta, second, first, widens=False)
         yield from _iterate(delta, first, second)
         # updates of zero would keep the same directions for good, and no other would ever mix
-        self.is_current = yield from _iterate(delta, second, first)
+        self.is_current = bool((yield from _iterate(delta, second, first)))
 
 
 def _iterate(
     delta: Delta, side: Side, other: Side, *, widens: bool = True
-) -> Generator[None, None, bool]:
-    """Find the `other` side's bases from those of `side`; False unless a matrix has moved."""
-    projection = yield from basis.projected(side.shapes, side.bases, delta)
+) -> Generator[None, None, Array]:
+    """Find the `other` side's bases from those of `side`; return how many matrices have moved."""
+    projection = yield from basis.projected(side.shapes, side.bases, delta, side.arrays)
     if widens:
         side.widen_ranges(projection)
     return (yield from other.turn_to(basis.factors_in(side.shapes, projection)))
-
-
-def _normalise(values: Vector) -> bool:
-    """Scale values in place so that the largest is 1, or else clear them and return False."""
-    largest = np.abs(values).max()
-    has_scale = bool(1e-30 < largest < np.inf)
-    if has_scale:
-        values /= largest
-    else:
-        values[:] = 0
-    return has_scale

@@ -17,7 +17,7 @@ from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 from p2pfl.core.codecs import NEAR, TERNARY, codec_of, round_trip_nbytes
-from p2pfl.core.parameters import CHUNK, Layout
+from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parts import BLOCK
 from p2pfl.errors import WireError
 
@@ -75,7 +75,7 @@ class MatrixRows(NamedTuple):
     Attributes:
         matrix: its number in `Shapes.matrices`; None for values that go as they are.
         rows: of that matrix; else where the values stand in the projection.
-        at: where they stand in their chunk.
+        at: where they stand in their batch.
     """
 
     matrix: int | None
@@ -89,7 +89,7 @@ class Shapes:
     Attributes:
         places: of each matrix in the projection.
         values: the size of the projection.
-        chunks: cover the trained values, each with its pieces; they are worked on one at a time.
+        basis_sizes: the values in each matrix's basis.
         basis_at, blocks_at, statistics_at: the bytes of a request.
         reply_nbytes: those of its reply.
     """
@@ -103,17 +103,17 @@ class Shapes:
         )
         self.places: list[slice] = []
         self.values = 0
-        self.chunks: list[tuple[slice, list[MatrixRows]]] = [(slice(0, 0), [])]
+        self._runs: list[tuple[int | None, Matrix, int]] = []
         done = 0
         for number, matrix in enumerate(matrices):
             self._add(None, Matrix(done, matrix.start - done, 1))
             self._add(number, matrix)
             done = matrix.stop
         self._add(None, Matrix(done, self.statistics.start - done, 1))
-        self._unprojected = {
-            at.start: [one.at for one in pieces if one.matrix is None] for at, pieces in self.chunks
-        }
-        self.basis_at = slice(0, -(-rank * sum(one.sides[1] for one in matrices) // 8) * 4)
+        self._batches: dict[int, list[tuple[slice, list[MatrixRows]]]] = {}
+        self._unprojected: dict[tuple[int, int], list[slice]] = {}
+        self.basis_sizes = [rank * one.sides[1] for one in matrices]
+        self.basis_at = slice(0, -(-sum(self.basis_sizes) // 8) * 4)
         stop = self.basis_at.stop + codec_of(NEAR).nbytes(self.values)
         self.blocks_at = slice(self.basis_at.stop, stop)
         self.statistics_at = slice(stop, stop + 4 * statistics)
@@ -135,29 +135,53 @@ class Shapes:
         """The payload bytes of a request and its reply."""
         return self.request_nbytes + self.reply_nbytes
 
+    def batches(self, most: int) -> list[tuple[slice, list[MatrixRows]]]:
+        """Cover the trained values by batches of whole rows; return each with its pieces."""
+        if most not in self._batches:
+            found: list[tuple[slice, list[MatrixRows]]] = [(slice(0, 0), [])]
+            for run in self._runs:
+                _fill(found, most, *run)
+            self._unprojected |= {
+                (at.start, at.stop): [one.at for one in pieces if one.matrix is None]
+                for at, pieces in found
+            }
+            self._batches[most] = found
+        return self._batches[most]
+
     def unprojected_in(self, at: slice) -> list[slice]:
-        """Return where values that go as they are stand in a chunk, or in the statistics."""
-        return self._unprojected.get(at.start, [slice(None)])
+        """Return where values that go as they are stand in a batch, or in the statistics."""
+        return self._unprojected.get((at.start, at.stop), [slice(None)])
 
     def _add(self, number: int | None, matrix: Matrix) -> None:
-        """Give a matrix its place in the projection, and fill chunks with its rows."""
-        first, offset = 0, self.values if number is None else 0
-        while first < matrix.rows:
-            at, pieces = self.chunks[-1]
-            filled = at.stop - at.start
-            count = min((CHUNK - filled) // matrix.columns, matrix.rows - first)
-            if count <= 0 and filled:
-                self.chunks.append((slice(at.stop, at.stop), []))
-                continue
-            count = max(count, 1)
-            rows, added = slice(offset + first, offset + first + count), count * matrix.columns
-            pieces.append(MatrixRows(number, rows, slice(filled, filled + added)))
-            self.chunks[-1] = slice(at.start, at.stop + added), pieces
-            first += count
+        """Give a matrix its place in the projection."""
         before = self.values
+        self._runs.append((number, matrix, before if number is None else 0))
         self.values += matrix.rows if number is None else self.rank * matrix.sides[0]
         if number is not None:
             self.places.append(slice(before, self.values))
+
+
+def _fill(
+    batches: list[tuple[slice, list[MatrixRows]]],
+    most: int,
+    number: int | None,
+    matrix: Matrix,
+    offset: int,
+) -> None:
+    """Add a matrix's rows, which count from `offset`, to the last batch and to new ones."""
+    first = 0
+    while first < matrix.rows:
+        at, pieces = batches[-1]
+        filled = at.stop - at.start
+        count = min((most - filled) // matrix.columns, matrix.rows - first)
+        if count <= 0 and filled:
+            batches.append((slice(at.stop, at.stop), []))
+            continue
+        count = max(count, 1)
+        rows, added = slice(offset + first, offset + first + count), count * matrix.columns
+        pieces.append(MatrixRows(number, rows, slice(filled, filled + added)))
+        batches[-1] = slice(at.start, at.stop + added), pieces
+        first += count
 
 
 def rank_in(packed: bytes) -> int:

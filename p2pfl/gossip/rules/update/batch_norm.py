@@ -30,6 +30,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.generations import steps_of
 from p2pfl.core.parameters import Layout, Vector
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.update.base import Delta
 from p2pfl.core.update.norm_control import NormControl, NormPlan
 from p2pfl.core.update.stage import Stage
@@ -139,9 +140,9 @@ class BatchNormStage(Stage):
         """Note a flow whose codec encodes so many values together."""
         self._block, self._latest_block = max(self._block, block), block
 
-    def admitted(self, delta: Delta) -> Delta:
+    def admitted(self, delta: Delta, arrays: Arrays = HOST) -> Delta:
         """Return an update without what a script has written into frozen statistics."""
-        return _OnlyParameters(delta, self._span.start) if self.is_frozen else delta
+        return _OnlyParameters(delta, self._span.start, arrays) if self.is_frozen else delta
 
     def on_added(self, delta: Delta) -> None:
         """Note an update that is being added to x, so that it does not pass for a flow."""
@@ -194,10 +195,11 @@ class _OnlyParameters:
 
     delta: Delta
     size: int
+    arrays: Arrays
 
-    def __getitem__(self, at: slice) -> Vector:
+    def __getitem__(self, at: slice) -> Array:
         part = self.delta[at]
         if at.stop > self.size:
-            part = part.copy()
+            part = self.arrays.copy(part)
             part[max(self.size - at.start, 0) :] = 0
         return part

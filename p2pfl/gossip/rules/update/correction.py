@@ -35,9 +35,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.halves import Estimate, zeros
-from p2pfl.core.parameters.parts import BLOCK
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
+from p2pfl.core.parameters.halves import Estimate
+from p2pfl.core.parameters.parts import BLOCK, block_products
 from p2pfl.core.update.stage import PACE_MIN, Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Body, Exchange, Packet, QueryOutcome
 
@@ -114,12 +114,20 @@ class DriftCorrection(Stage):
 
     def __init__(self, size: int, term: Estimate | None = None, *, is_halved: bool = False) -> None:
         self._is_halved = is_halved
+        self._arrays = HOST
         self.speed = Speed()
         self._size = size
         self._rate = 1.0
         self._is_pair = True
         self.reset()
         self.term = term
+
+    def place_on(self, arrays: Arrays) -> None:
+        """Move to these arrays, between cycles."""
+        if self.term is not None:
+            values = self._arrays.get(self.term)[:]
+            self.term = arrays.estimate_of(values, is_halved=self._is_halved)
+        self._arrays = arrays
 
     def reset(self) -> None:
         """Start anew after the weights were replaced."""
@@ -145,7 +153,7 @@ class DriftCorrection(Stage):
 
     def saved(self) -> dict[str, Estimate | None]:
         """c."""
-        return {"correction": self.term}
+        return {"correction": None if self.term is None else self._arrays.get(self.term)}
 
     def on_flow(self, peers_pace: float) -> None:
         """Note a flow; `peers_pace` is the peer's steps per second if it learns from it, else 0."""
@@ -166,9 +174,9 @@ class DriftCorrection(Stage):
         if self.term is None:
             if not learns:
                 return None
-            self.term = zeros(self._size, is_halved=self._is_halved)
+            self.term = self._arrays.estimate(self._size, is_halved=self._is_halved)
         gain = self._rate * GAIN * self.speed.relative / rates if learns else 0.0
-        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK, self._is_pair)
+        return CorrectionUpdate(self.term, gain, 1 - self._rate * LEAK, self._is_pair, self._arrays)
 
 
 class CorrectionUpdate(NamedTuple):
@@ -178,40 +186,30 @@ class CorrectionUpdate(NamedTuple):
     gain: float
     kept: float
     is_pair: bool
+    arrays: Arrays = HOST
 
-    def learn(self, at: slice, flow: Vector, own: Vector) -> Vector:
-        """Return a chunk of the new c, which the caller stores; `flow` is overwritten.
+    def learn(self, at: slice, flow: Array, own: Array) -> Array:
+        """Return a batch of the new c, which the caller stores; `flow` is overwritten.
 
         Args:
             own: the movement by the user's steps alone, divided by eta K.
         """
-        term = self.term[at]
-        flow *= np.float32(self.gain)
+        term, arrays, xp = self.term[at], self.arrays, self.arrays.xp
+        flow *= float(self.gain)
         term -= flow
-        squares = _block_products(term, term)
+        squares = block_products(term, term, arrays)
         with np.errstate(all="ignore"):
-            share = _block_products(term, own) / squares
+            share = block_products(term, own, arrays) / squares
             if not self.is_pair:
-                share = np.minimum(2 * share, np.sqrt(_block_products(own, own) / squares))
-        share[squares <= _NEGLIGIBLE] = 0
-        _scale_blocks(term, np.fmin(np.fmax(share, 0), self.kept))
+                share = xp.minimum(2 * share, xp.sqrt(block_products(own, own, arrays) / squares))
+        share = xp.where((squares > _NEGLIGIBLE) & (share > 0), share, 0)
+        _scale_blocks(term, xp.where(share < self.kept, share, self.kept))
         return term
 
 
-def _block_products(values: Vector, others: Vector) -> Vector:
-    """The dot product within each block."""
-    whole = values.size // BLOCK
-    rest = whole * BLOCK
-    products = np.empty(-(-values.size // BLOCK), np.float32)
-    tables = values[:rest].reshape(whole, BLOCK), others[:rest].reshape(whole, BLOCK)
-    np.einsum("ij,ij->i", *tables, out=products[:whole])
-    products[whole:] = np.vdot(values[rest:], others[rest:])
-    return products
-
-
-def _scale_blocks(values: Vector, factors: Vector) -> None:
+def _scale_blocks(values: Array, factors: Array) -> None:
     """Multiply each block in place by its factor."""
-    whole = values.size // BLOCK
+    whole = len(values) // BLOCK
     table = values[: whole * BLOCK].reshape(whole, BLOCK)
     table *= factors[:whole, None]
     rest = values[whole * BLOCK :]

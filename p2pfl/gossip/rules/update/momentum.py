@@ -23,8 +23,9 @@ import numpy as np
 
 from p2pfl.core.durations import SMOOTHING
 from p2pfl.core.limits import smoothed
-from p2pfl.core.parameters import Vector, squared
-from p2pfl.core.parameters.halves import Estimate, lent, zeros
+from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.arrays import Array, Arrays, chunk_ends
+from p2pfl.core.parameters.halves import Estimate, lent
 from p2pfl.core.update.base import Base
 from p2pfl.core.update.stage import Factors, Stage, SwarmView
 from p2pfl.core.wire.messages import Exchange, Packet
@@ -63,7 +64,7 @@ class QuasiGlobalMomentum:
         drift: the push, under its released name.
         base: from which it measures movement.
         is_halved: whether a new `drift` has 16 bits.
-        update_norms: the mean l2 norm of the updates in each chunk, by its start.
+        update_norms: the mean l2 norm of the updates in each chunk, by the start of its batch.
         freshness: the weight that flows have lately mixed into the model for each update. It is
             small with slow lines, small parts or few peers awake.
         steps: K of the cycles that move the model: the own, or the peers' if those are longer.
@@ -81,14 +82,14 @@ class QuasiGlobalMomentum:
         self.drift = drift if beta else None
         self.base = Base(previous)
         self.is_halved = is_halved
-        self.update_norms: dict[int, float] = {}
+        self.update_norms: dict[int, Array] = {}
         self.freshness = 0.0
         self.steps = math.inf
 
     @property
     def previous(self) -> Vector | None:
-        """x after the latest update; None while nothing is learnt."""
-        return self.base.weights if self.base.keeps_flows else None
+        """x after the latest update, on the host; None while nothing is learnt."""
+        return self.base.arrays.get(self.base.weights) if self.base.keeps_flows else None
 
     @previous.setter
     def previous(self, weights: Vector | None) -> None:
@@ -99,6 +100,14 @@ class QuasiGlobalMomentum:
         """The share of m that one cycle replaces."""
         rate = max(1 - self.beta, FRESH_RATE * min(self.freshness / FRESH_WEIGHT, 1))
         return min(rate, self.steps / MEMORY_STEPS)
+
+    def place_on(self, arrays: Arrays) -> None:
+        """Move to these arrays, right after an update."""
+        if self.drift is not None:
+            values = self.base.arrays.get(self.drift)[:]
+            self.drift = arrays.estimate_of(values, is_halved=self.is_halved)
+        self.base.place_on(arrays)
+        self.update_norms = {}  # the batches are others
 
     def reset(self) -> None:
         """Discard the momentum after the weights were replaced."""
@@ -140,13 +149,13 @@ class OwnSteps(NamedTuple):
     rates: float
     share: float
 
-    def of(self, at: slice, delta: Vector) -> Vector:
-        """Return a chunk of their movement, divided by eta K."""
+    def of(self, at: slice, delta: Array, arrays: Arrays) -> Array:
+        """Return a batch of their movement, divided by eta K."""
         if self.rates < _RATES_MIN:
-            return np.zeros_like(delta)
-        own = delta * np.float32(1 / (self.share * self.rates))
+            return arrays.zeros(len(delta))
+        own = delta * float(1 / (self.share * self.rates))
         if self.push is not None:
-            own += np.float32(self.pushed / self.rates) * self.push[at]
+            own += self.push[at] * float(self.pushed / self.rates)
         return own
 
 
@@ -159,7 +168,7 @@ class MomentumUpdate:
         rates: eta K, at the highest level (`schedule.py`); at 0, m does not learn.
         own: bounds both; without it, the correction does not learn.
         update_norm: takes the place of the delta's.
-        bound: shortens a chunk of beta m, given its place and its weights.
+        bound: shortens a batch of beta m, given its place and its weights.
     """
 
     def __init__(
@@ -169,7 +178,7 @@ class MomentumUpdate:
         correction: CorrectionUpdate | None,
         update_norm: float | None = None,
         own: OwnSteps | None = None,
-        bound: Callable[[slice, Vector, Vector], None] | None = None,
+        bound: Callable[[slice, Array, Array], None] | None = None,
     ) -> None:
         self._owner = owner
         self._rates = rates if owner.beta else 0.0
@@ -177,15 +186,18 @@ class MomentumUpdate:
         self._update_norm = update_norm
         self._own = own
         self._bound = bound
+        self._arrays = arrays = owner.base.arrays
         if self._rates and owner.drift is None and owner.base.keeps_flows:
-            blank = zeros(owner.base.weights.size, is_halved=owner.is_halved)
-            owner.drift = blank if correction is None else correction.term.copy()
+            if correction is None:
+                owner.drift = arrays.estimate(len(owner.base.weights), is_halved=owner.is_halved)
+            else:
+                owner.drift = arrays.copy(correction.term)
 
-    def learn(self, at: slice, flow: Vector, delta: Vector) -> None:
+    def learn(self, at: slice, flow: Array, delta: Array) -> None:
         """See `Learning`."""
-        stored, correction = self._owner.drift, self._correction
-        own = None if self._own is None else self._own.of(at, delta)
-        push = np.zeros_like(delta) if stored is None else stored[at]
+        stored, correction, arrays = self._owner.drift, self._correction, self._arrays
+        own = None if self._own is None else self._own.of(at, delta, arrays)
+        push = arrays.zeros(len(delta)) if stored is None else stored[at]
         if stored is not None and correction is not None:
             push -= correction.term[at]
         if self._rates:
@@ -195,27 +207,29 @@ class MomentumUpdate:
             term = correction.term[at] if own is None else correction.learn(at, flow, own)
             push += term
         if own is not None:
-            own *= np.float32(1 / UNMOVED)
-            is_unmoved = np.abs(own, out=own) < np.abs(push, out=flow)
-            np.copyto(push, 0, where=is_unmoved)
+            own *= 1 / UNMOVED
+            is_unmoved = arrays.xp.abs(own, out=own) < arrays.xp.abs(push, out=flow)
+            arrays.clear(push, is_unmoved)
             if term is not None:
-                np.copyto(term, 0, where=is_unmoved)
+                arrays.clear(term, is_unmoved)
         if correction is not None and term is not None:
             correction.term[at] = term
         if stored is not None:
             stored[at] = push
 
-    def _follow(self, at: slice, momentum: Vector, moved: Vector, delta: Vector) -> None:
-        """Update a chunk of beta m in place."""
-        owner, norm = self._owner, math.sqrt(squared(delta))
+    def _follow(self, at: slice, momentum: Array, moved: Array, delta: Array) -> None:
+        """Update a batch of beta m in place."""
+        owner, arrays, ends = self._owner, self._arrays, chunk_ends(len(delta))
+        usual = norms = arrays.norms(delta, ends)
         if self._update_norm:
-            norm = self._update_norm * math.sqrt(delta.size / owner.base.weights.size)
-        usual = owner.update_norms[at.start] = smoothed(owner.update_norms.get(at.start, 0.0), norm)
-        length, limit = math.sqrt(squared(moved)), JUMP * usual
-        clip = limit / length if length > limit else 1.0
-        rate = owner.rate
-        moved *= np.float32(clip * owner.beta * rate / self._rates)
-        momentum *= np.float32(1 - rate)
+            norms[:] = self._update_norm * math.sqrt(len(delta) / len(owner.base.weights))
+        if (before := owner.update_norms.get(at.start)) is not None:
+            usual = arrays.xp.where(
+                before == 0, norms, before * (1 - SMOOTHING) + norms * SMOOTHING
+            )
+        owner.update_norms[at.start], rate = usual, float(owner.rate)
+        arrays.shorten(moved, ends, usual * JUMP, float(owner.beta * rate / self._rates))
+        momentum *= 1 - rate
         momentum -= moved
         if self._bound is not None:
             self._bound(at, momentum, owner.base.weights[at])
@@ -307,7 +321,9 @@ class Momentum(Stage):
 
     def saved(self) -> dict[str, Estimate | None]:
         """The estimate, and the weights from which it measures movement."""
-        return {"momentum": self.estimate.drift, "previous": self.estimate.previous}
+        estimate = self.estimate
+        push = None if estimate.drift is None else estimate.base.arrays.get(estimate.drift)
+        return {"momentum": push, "previous": estimate.previous}
 
     def reset(self) -> None:
         """See `Stage`."""

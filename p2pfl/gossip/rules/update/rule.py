@@ -24,11 +24,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.parameters import Layout, Vector
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.parameters.halves import Estimate, Halves, lent
 from p2pfl.core.update.base import Base, Delta
 from p2pfl.core.update.sample_weighting import DataShare
@@ -156,6 +156,14 @@ class UpdateRule:
         """Against which a cycle is measured."""
         return self.momentum.estimate.base
 
+    def place_on(self, arrays: Arrays) -> None:
+        """Move the stages' vectors to these arrays, right after `add`."""
+        self.momentum.estimate.place_on(arrays)
+        if self.correction is not None:
+            self.correction.place_on(arrays)
+        if self.trust is not None:
+            self.trust.arrays = arrays
+
     def push(self, mixes: int) -> Estimate | None:
         """Return what the next cycle's steps subtract, (d,) read-only, after so many mixes."""
         push = self.momentum.begin_cycle(mixes)  # it includes the correction
@@ -194,12 +202,12 @@ class UpdateRule:
             stage.adjust(factors, swarm)
         self.momentum.estimate.beta = factors.beta
         if self.batch_norm is not None:
-            delta = self.batch_norm.admitted(delta)
+            delta = self.batch_norm.admitted(delta, self.base.arrays)
         return delta if factors.share == 1 else _Scaled(delta, factors.share)
 
     def add(
         self,
-        x: Vector,
+        x: Array,
         delta: Delta,
         rates: float,
         share: float,
@@ -224,7 +232,7 @@ class UpdateRule:
             if kept < 1:
                 delta, share = _Scaled(delta, kept), share * kept
         if self.batch_norm is not None:
-            self.batch_norm.on_added(delta)
+            self.batch_norm.on_added(self.base.arrays.on_host(delta))
         of_correction = None if correction is None else correction.begin_update(rates * share)
         if not estimate.beta:
             estimate.drift = None
@@ -241,7 +249,7 @@ class UpdateRule:
             estimate.reset()
         return norm
 
-    def _bound(self) -> Callable[[slice, Vector, Vector], None] | None:
+    def _bound(self) -> Callable[[slice, Array, Array], None] | None:
         """The trust ratio for steps at the highest level."""
         rate = self.factors.rate * self.schedule.own.rate / self.momentum.leeway
         return None if self.trust is None else partial(self.trust.bound, rate)
@@ -266,7 +274,8 @@ class UpdateRule:
         if self.batch_norm is not None:
             self.batch_norm.end()
             self.batch_norm = None
-        self.base.weights = np.empty(0, np.float32)
+        self.base.weights = HOST.empty(0)
+        self.place_on(HOST)
 
     # --- exchanges -------------------------------------------------------------------------------
 
@@ -316,8 +325,8 @@ class _Scaled:
     delta: Delta
     share: float
 
-    def __getitem__(self, at: slice) -> Vector:
-        return self.delta[at] * np.float32(self.share)
+    def __getitem__(self, at: slice) -> Array:
+        return self.delta[at] * float(self.share)
 
 
 class LearnerTraits(Protocol):

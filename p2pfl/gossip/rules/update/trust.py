@@ -18,11 +18,10 @@ import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
-import numpy as np
-
-from p2pfl.core.parameters import Layout, Vector, chunks, squared
+from p2pfl.core.parameters import Layout, chunks
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays, chunk_ends
 from p2pfl.core.update.base import Base, Delta
 from p2pfl.gossip.rules.update.guard import SpikeGuard
 
@@ -38,15 +37,18 @@ class TrustRatio:
 
     Attributes:
         guard: finds the spikes, and lowers the momentum's ratio.
+        arrays: where the weights lie.
     """
 
     def __init__(self, layout: Layout) -> None:
         self.guard = SpikeGuard()
+        self.arrays: Arrays = HOST
+        self._segments: dict[tuple[int, int], tuple[int, ...]] = {}
         self._trained_size = layout.trained_size
         self._ends = list(accumulate(entry.size for entry in layout.entries))
 
     def admitted(
-        self, x: Vector, delta: Delta, base: Base, rate: float, steps: int
+        self, x: Array, delta: Delta, base: Base, rate: float, steps: int
     ) -> Generator[None, None, float]:
         """Show the guard an update of x at this learning rate; return the share to apply."""
         length = yield from self._norm(delta.__getitem__)
@@ -57,26 +59,30 @@ class TrustRatio:
             share = min(max(share, trusted / length), 1.0)
         return share
 
-    def bound(self, rate: float, at: slice, momentum: Vector, weights: Vector) -> None:
-        """Shorten a chunk of the momentum in place; each step subtracts `rate` times it.
+    def bound(self, rate: float, at: slice, momentum: Array, weights: Array) -> None:
+        """Shorten a batch of the momentum in place; each step subtracts `rate` times it.
 
-        Where the chunk cuts an array, its piece counts as one.
+        Where a chunk cuts an array, its piece counts as one.
         """
-        ratio = TRUST_RATIO * self.guard.share
-        ends = self._ends[bisect_right(self._ends, at.start) : bisect_left(self._ends, at.stop)]
-        for start, stop in pairwise([0, *[end - at.start for end in ends], momentum.size]):
-            part = momentum[start:stop]
-            step = rate * math.sqrt(squared(part))
-            if step > ratio * NORM_MIN:
-                limit = ratio * max(math.sqrt(squared(weights[start:stop])), NORM_MIN)
-                if step > limit:
-                    part *= np.float32(limit / step)
+        if rate > 0:
+            arrays, ends = self.arrays, self._segments_of(at)
+            norms = arrays.norms(weights, ends)
+            norms = arrays.xp.where(norms < NORM_MIN, NORM_MIN, norms)
+            arrays.shorten(momentum, ends, norms * (TRUST_RATIO * self.guard.share / rate))
 
-    def _norm(self, chunk: Callable[[slice], Vector]) -> Generator[None, None, float]:
+    def _segments_of(self, at: slice) -> tuple[int, ...]:
+        """Return where a chunk or an array ends, counted from the start of a batch."""
+        if (found := self._segments.get((at.start, at.stop))) is None:
+            ends = self._ends[bisect_right(self._ends, at.start) : bisect_left(self._ends, at.stop)]
+            cuts = {*(end - at.start for end in ends), *chunk_ends(at.stop - at.start)}
+            found = self._segments[at.start, at.stop] = tuple(sorted(cuts))
+        return found
+
+    def _norm(self, batch: Callable[[slice], Array]) -> Generator[None, None, float]:
         """Leaves out running statistics, which have the inputs' scale and move at any rate."""
         total = 0.0
-        for at in chunks(self._trained_size):
+        for at in chunks(self._trained_size, self.arrays.batch):
             if at.start:
                 yield
-            total += squared(chunk(at))
+            total += self.arrays.squared(batch(at))
         return math.sqrt(total)

@@ -30,6 +30,7 @@ from p2pfl.core.wire.messages import (
 )
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.gossip.rules.exchange.catch_up import Fetching
+from p2pfl.gossip.rules.exchange.swarm_mean import SwarmMean
 from p2pfl.gossip.rules.update.correction import DriftCorrection
 from tests.core.world import (
     World,
@@ -85,7 +86,7 @@ def test_random_pairs_keep_their_sum_to_half_a_unit_of_each_result(codec, pairs)
     i.distances.norm = j.distances.norm = np.inf  # no scale counts as corrupt here
     for pair in range(pairs // len(CODECS) + 1):
         size, scale = int(rng.integers(1, 40)), 10.0 ** rng.integers(-6, 6)
-        i.mean.weights = j.mean.weights = None  # of another size
+        i.mean, j.mean = SwarmMean(), SwarmMean()  # of another size
         for one in i, j:
             one.weights.move_to(rng.normal(scale=scale, size=size).astype(np.float32))
         i.weights.on_written()

@@ -8,6 +8,7 @@ import pytest
 from p2pfl.config import RobustConfig
 from p2pfl.core.codecs import near
 from p2pfl.core.parameters.parts import span
+from p2pfl.gossip.rules.exchange.swarm_mean import SwarmMean
 from tests.core.world import gossip_state, initiate, normal, respond, settle
 
 SIZE = 1 << 14
@@ -35,7 +36,7 @@ def test_a_first_flow_of_any_weight_shows_both_ends_their_midpoint(codec, weight
     i, j = pair()
     for _ in range(30):  # until the ranges of `near` suit the gap
         i.x[:], j.x[:] = (one.x for one in pair())
-        i.mean.weights = j.mean.weights = None
+        i.mean, j.mean = SwarmMean(), SwarmMean()
         exchange(i, j, codec, weight)
     assert [way(one.swarm_model()) for one in (i, j)] == pytest.approx([0.5, 0.5], abs=0.06)
 

@@ -78,7 +78,7 @@ def shares_sent(directions, update):
     """Of each matrix's squared norm, in the bases of either side that a peer decodes."""
     for side in (directions.take_turn(), directions.take_turn()):
         shapes = side.shapes
-        basis.encode(side.bases, codes := np.empty(shapes.basis_at.stop, np.uint8))
+        basis.encode(shapes, side.bases, codes := np.empty(shapes.basis_at.stop, np.uint8))
         bases = result_of(basis.decoded(shapes, codes))
         for matrix, own in zip(matrices_in(shapes, update), bases, strict=True):
             yield np.square(matrix @ own.T).sum() / np.square(matrix).sum()

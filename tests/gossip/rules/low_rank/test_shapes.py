@@ -27,7 +27,7 @@ def packed(*matrices: tuple[int, int, int], rank: int = 12, statistics: int = 0)
 def test_chunks_cover_each_trained_value_once_and_a_peer_reads_the_same_division(name):
     layout = LAYOUTS[name]
     shapes, done = divided(layout), 0
-    for at, pieces in shapes.chunks:
+    for at, pieces in shapes.batches(CHUNK):
         assert at.start == done
         assert at.stop - at.start <= max(CHUNK, *(one.columns for one in shapes.matrices))
         assert [one.at.start for one in pieces] == [0, *(one.at.stop for one in pieces[:-1])]
@@ -94,4 +94,4 @@ def test_any_shapes_are_refused_or_cost_no_more_bytes_than_a_whole_model(matrice
     except WireError:
         return
     assert shapes.nbytes <= round_trip_nbytes(NEAR, size)
-    assert shapes.chunks[-1][0].stop == size - others
+    assert shapes.batches(CHUNK)[-1][0].stop == size - others

@@ -1,0 +1,72 @@
+"""Decides whether gossip computes on a module's accelerator, or on the host."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from p2pfl.core.parameters.arrays import HOST, Arrays
+from p2pfl.learning.pytorch.bus import free_bytes
+from p2pfl.learning.pytorch.device_arrays import DeviceArrays
+
+log = logging.getLogger(__name__)
+
+_KEPT_BYTES = 22
+"""For each weight: x, the base, the mean, the momentum, flows in 16 bits, and a task's update."""
+_WORK_BYTES = 24
+"""For each value of a batch."""
+_MARGIN = 2
+"""The choice follows the first step, which has not yet held activations and moments at once."""
+
+
+class Placement:
+    """The choice for these shared parameters, which a script may move at any time.
+
+    Attributes:
+        on_device: the arrays that were chosen, even if the node has left them since.
+    """
+
+    def __init__(self, parameters: Callable[[], Sequence[Tensor]]) -> None:
+        self.on_device: DeviceArrays | None = None
+        self._parameters = parameters
+        self._is_refused = False
+
+    @property
+    def may_use_device(self) -> bool:
+        """Whether all are float32 on one device with streams, which has not turned out unfit.
+
+        Apple's MPS has no streams, and two threads there can abort the process.
+        """
+        if self._is_refused:
+            return False
+        parameters = self._parameters()
+        device = parameters[0].device if self.on_device is None else self.on_device.device
+        if device.type == "cpu" or not hasattr(getattr(torch, device.type, None), "stream"):
+            return False
+        return all(one.device == device and one.dtype == torch.float32 for one in parameters)
+
+    def choose(self) -> Arrays:
+        """Return where to compute from now on; call it between two steps."""
+        if not self.may_use_device:
+            return HOST
+        if self.on_device is None:
+            parameters = self._parameters()
+            device, size = parameters[0].device, sum(one.numel() for one in parameters)
+            needed = _KEPT_BYTES * size + _WORK_BYTES * min(size, DeviceArrays.batch)
+            if (lacking := _MARGIN * needed - free_bytes(device)) > 0:
+                return self._refuse(f"{device} lacks {lacking / 1e9:.2g} GB for that")
+            try:
+                self.on_device = DeviceArrays(device)
+            except (RuntimeError, TypeError) as error:
+                return self._refuse(f"{device} gives it no stream: {error}")
+        if fault := self.on_device.fault:
+            return self._refuse(f"it has failed on {self.on_device.device}: {fault}")
+        return self.on_device
+
+    def _refuse(self, reason: str) -> Arrays:
+        self._is_refused = True
+        log.warning("gossip computes on the CPU and so exchanges less often, since %s", reason)
+        return HOST
