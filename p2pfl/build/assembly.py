@@ -234,8 +234,8 @@ async def assemble(
         services |= role.services(node, path)
         personal = None
         if node.learner.present_data is not None:
-            personal = PersonalModel(node, in_learner_thread)
             request = path / state_files.COMPARE_REQUEST
+            personal = PersonalModel(node, in_learner_thread, request)
             services["personal model"] = personal.run
             services["comparison"] = partial(state_files.serve_questions, request, personal.answer)
         yield Assembled(node, services, personal)

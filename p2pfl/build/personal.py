@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import time
 from collections.abc import Generator, Hashable, Mapping
 from dataclasses import replace
 from functools import cached_property
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfl.core.durations import CostPause
@@ -39,10 +41,11 @@ class PersonalModel:
 
     Args:
         executor: of the node's learner, which must have `present_data`.
+        request: the file of `p2pfl stats`, which removes it when it is interrupted.
     """
 
-    def __init__(self, node: Node, executor: Executor) -> None:
-        self._node, self._executor = node, executor
+    def __init__(self, node: Node, executor: Executor, request: Path) -> None:
+        self._node, self._executor, self._request = node, executor, request
         self._is_wanted = asyncio.Event()
         self._tuned: tuple[Checkpoint, str] | None = None
         self._model: Model | None = None
@@ -74,7 +77,9 @@ class PersonalModel:
             except (ConfigError, LearnerError) as error:
                 self._note(error)
             self._made_from = version
-            await asyncio.sleep(pause.record((time.monotonic() - began) / 2))  # it has rested half
+            pause_s = pause.record((time.monotonic() - began) / 2)  # it has rested half of that
+            if not (self._tuned and self._is_outdated(self._tuned[0], has_stopped=False)):
+                await asyncio.sleep(pause_s)
             self._is_wanted.clear()
 
     async def answer(self, question: str) -> Mapping[str, object]:
@@ -101,11 +106,8 @@ class PersonalModel:
         return Serving(self._node)
 
     def _ask(self, *, has_stopped: bool) -> None:
-        if self._tuned and generation_of(self._tuned[0].age) != generation_of(
-            self._age(has_stopped)
-        ):
-            self._tuned = self._model = None  # a restore has discarded the model that it came from
-            self._why_not = _NOT_READY
+        if self._tuned and self._is_outdated(self._tuned[0], has_stopped=has_stopped):
+            self._tuned, self._model, self._why_not = None, None, _NOT_READY
         if (version := self._version(has_stopped=has_stopped)) == self._made_from:
             return
         if not has_stopped:
@@ -119,12 +121,15 @@ class PersonalModel:
             self._note(error)
         self._made_from = version
 
-    def _age(self, has_stopped: bool) -> int:
-        return self._node.result(sealed=has_stopped).age
+    def _is_outdated(self, tuned: Checkpoint, *, has_stopped: bool) -> bool:
+        """Whether a restore has discarded its origin, or a young swarm has left that far behind."""
+        age = self._serving.result(has_stopped).age
+        is_restored = generation_of(age) != generation_of(tuned.age)
+        return is_restored or steps_of(age) > 2 * steps_of(tuned.age)
 
     def _version(self, *, has_stopped: bool) -> Hashable:
         """What changes with the served model and with the data."""
-        learner, result = self._node.learner, self._node.result(sealed=has_stopped)
+        learner, result = self._node.learner, self._serving.result(has_stopped)
         test_mark = getattr(learner, "test_mark", None)
         return result.name, result.age, learner.samples, learner.data_digest, test_mark
 
@@ -166,7 +171,9 @@ class PersonalModel:
     def _note(self, error: Exception) -> None:
         """Serve the swarm's model again, since an old personal one would fall behind for good."""
         why = f"there is no personal model: {error}"
-        if why != self._why_not and not isinstance(error, _UntrainedError):
+        if isinstance(error, _UntrainedError):
+            why = _NOT_READY
+        elif why != self._why_not:
             log.warning("%s", why)
         self._why_not, self._tuned, self._model = why, None, None
 
@@ -184,6 +191,8 @@ class PersonalModel:
         while True:
             while is_guest and self._node.throttle.is_paused:  # noqa: ASYNC110 (it has no event)
                 await asyncio.sleep(_PAUSED_POLL_S)
+            if not (is_guest or os.access(self._request, os.F_OK)):
+                raise ConfigError("the comparison was interrupted; repeat the command")
             results, took_s = await self._executor(piece)
             if results:
                 return results[0]

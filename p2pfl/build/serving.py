@@ -78,7 +78,7 @@ class Serving:
                 "node.model() needs a task with a torch, scikit-learn or numpy model; use "
                 "node.weights(), or p2pfl.load(state_dir) for a table"
             )
-        result = node.result(sealed=has_stopped)
+        result = self.result(has_stopped)
         reason = result.reason if name is None else _BY_NAME
         name = result.name if name is None else name
         kept_at = node.keeper.kept_at(name) if node.keeper else None
@@ -99,9 +99,13 @@ class Serving:
         """See `RunningNode.weights`."""
         return self.whole(self.served(has_stopped)[1] if name is None else self._find(name))
 
+    def result(self, has_stopped: bool) -> Result:
+        """Say which model the node chooses for its program."""
+        return self.node.result(sealed=has_stopped)
+
     def served(self, has_stopped: bool) -> tuple[str, Checkpoint]:
         """Return the model that the node chooses, with its name; it is no copy."""
-        name = self.node.result(sealed=has_stopped).name
+        name = self.result(has_stopped).name
         return name, self._find(name)
 
     def copy(self, name: str, reason: str, found: Checkpoint) -> Model:

@@ -62,6 +62,7 @@ def comparison(
     """Train and compare here; a task that exists only in a running program is asked there."""
     from p2pfl.learning.comparison.device import compare, finished
     from p2pfl.learning.task.task_loader import is_in_memory
+    from p2pfl.prediction.following import ServedChoice
     from p2pfl.storage.checkpoint_file import CHOSEN_AS
     from p2pfl.storage.identity import is_in_use
     from p2pfl.storage.kept_models import choose_model
@@ -77,7 +78,7 @@ def comparison(
             finally:
                 request.unlink(missing_ok=True)
     state_files.request_export(state_dir, model)
-    found = choose_model(state_dir, model)
+    found = choose_model(state_dir, ServedChoice(state_dir, model)())
     check_trained(state_dir, found, model)
     with showing_progress() as show:
         data = device_data(state_dir, found, task, allow_code=allow_code)

@@ -133,7 +133,7 @@ def serve(
         models = follow_task(source, model, task, saved, allow_code=allow_code or task is not None)
         server = TaskServer(models, bytes_max, hosts)
         what, forms = "takes a list of samples, or such lists by name; it is described", "JSON"
-    chosen = saved.chosen
+    chosen = models.model.saved.chosen
     if chosen is not None:
         check_trained(source, chosen, model)
     for note in choice_notes(source, chosen, model) if chosen and not quiet else ():

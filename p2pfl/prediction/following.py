@@ -17,7 +17,8 @@ from pathlib import Path
 from p2pfl.errors import P2pflError
 from p2pfl.saved_models import read_model
 from p2pfl.storage.checkpoint_file import MODELS
-from p2pfl.storage.identity import JOURNAL, QUESTIONS
+from p2pfl.storage.identity import JOURNAL, QUESTIONS, is_in_use
+from p2pfl.storage.kept_models import list_models
 from p2pfl.storage.model_file import SavedModel
 from p2pfl.storage.provenance_text import MODEL_ID
 
@@ -44,7 +45,8 @@ class Following[P]:
     """Follows an exported file, or the chosen model of a state directory.
 
     Args:
-        path, choice: as in `read_model`.
+        path: as in `read_model`.
+        choose: gives its `choice` each time.
         make: builds the predictor of each model that is read.
         first: the model at that path, if the caller has read it already.
 
@@ -58,16 +60,16 @@ class Following[P]:
     def __init__(
         self,
         path: Path,
-        choice: str | None,
+        choose: Callable[[], str | None],
         make: Callable[[SavedModel], Served[P]],
         first: SavedModel | None = None,
     ) -> None:
         self._path = path
-        self._choice = choice
+        self._choose = choose
         self._make = make
         self._stamps = None if first else _stamps(path)
         self._failure = ""
-        self.model = make(first or read_model(path, choice))
+        self.model = make(first or read_model(path, choose()))
 
     def refresh(self) -> bool:
         """Read the source again if its files have changed; return whether the model has. Blocks."""
@@ -76,7 +78,7 @@ class Following[P]:
             return False
         self._stamps = stamps
         try:
-            model = self._make(read_model(self._path, self._choice, saves_first=False))
+            model = self._make(read_model(self._path, self._choose(), saves_first=False))
         except (P2pflError, OSError, MemoryError) as error:
             if str(error) != self._failure:
                 log.warning("model %s stays in service: %s", self.model.id, error)
@@ -93,6 +95,31 @@ class Following[P]:
             await asyncio.sleep(POLL_S)
             if await asyncio.to_thread(self.refresh):
                 on_change(self.model)
+
+
+class ServedChoice:
+    """Names the model of a path that its node gives to a program; None stands for the result.
+
+    A running node passes over seals, which need nearly all members and so may be old. That holds
+    through a restart too, unless the run has ended.
+
+    Args:
+        choice: the user's, which goes first.
+    """
+
+    def __init__(self, path: Path, choice: str | None) -> None:
+        self._path, self._choice = path, choice
+        self._has_run = False
+
+    def __call__(self) -> str | None:
+        """Return the choice for `read_model`."""
+        with suppress(OSError):  # it is no state directory
+            self._has_run = self._has_run or is_in_use(self._path)
+        if self._choice is not None or not self._has_run:
+            return self._choice
+        listing = list_models(self._path)
+        sealed = listing.choose().provenance.sealed
+        return None if sealed is None or sealed.is_final else listing.choose(sealed=False).name
 
 
 def id_of(saved: SavedModel, content: bytes) -> str:

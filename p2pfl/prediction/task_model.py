@@ -23,8 +23,9 @@ from p2pfl.learning.task.factory import is_estimator, prepare_without_data
 from p2pfl.learning.task.predicting import with_preparation
 from p2pfl.learning.task.task_loader import task_in_memory
 from p2pfl.ports import Learner, Predictor
-from p2pfl.prediction.following import POLL_S, Following, Served, id_of
+from p2pfl.prediction.following import POLL_S, Following, Served, ServedChoice, id_of
 from p2pfl.product_loader import SPEC_FACT
+from p2pfl.saved_models import read_model
 from p2pfl.storage import privacy_mark, state_files
 from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.text import printable
@@ -92,7 +93,8 @@ def follow_task(
     """Follow the model at a path, which a task builds.
 
     Args:
-        path, choice, first: as for `Following`.
+        path, choice: as for `ServedChoice`.
+        first: what `read_model` has just given for these.
         task: a built-in name, the path of a file, or a task object; None for the node's own.
         allow_code: whether a file may run.
 
@@ -111,7 +113,10 @@ def follow_task(
         found = task_in_memory(task, seed)
     is_private = bool(privacy_mark.guarantee_of(first.about.get(privacy_mark.KEY, "")))
     found = replace(found, is_embedded=True, is_private=is_private, epochs=None, scheduler=None)
-    return Following(path, choice, _Builder(found, path).served, first)
+    choose = ServedChoice(path, choice)
+    if (name := choose()) != choice:
+        first = read_model(path, name, saves_first=False)
+    return Following(path, choose, _Builder(found, path).served, first)
 
 
 class _Builder:

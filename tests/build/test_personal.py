@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from types import SimpleNamespace
 
 import numpy as np
@@ -11,6 +12,7 @@ from click.testing import CliRunner
 import p2pfl
 from p2pfl.cli import cli
 from p2pfl.cli.device_stats import comparison, comparison_lines
+from p2pfl.errors import ConfigError
 from p2pfl.learning.numpy_learner import MLP
 
 X = np.random.default_rng(0).normal(size=(600, 20)).astype(np.float32)
@@ -48,6 +50,21 @@ async def test_a_personal_model_comes_in_the_background_and_never_enters_the_nod
         np.testing.assert_equal(node.weights("latest"), shared)
         assert node.node.state.own_steps == steps
     np.testing.assert_equal(node.weights("latest"), shared)
+
+
+async def test_one_that_a_young_swarm_has_left_behind_is_not_served(tmp_path):
+    async with start(tmp_path) as node:
+        await node.stopped()
+    first = node.model("mine")
+    node._personal._tuned = replace(node._personal._tuned[0], age=0), first.reason
+    assert first.name == "mine" != node.model("mine").name
+
+
+async def test_a_comparison_ends_when_its_command_was_interrupted(tmp_path):
+    async with start(tmp_path, cycles=None) as node:
+        await until(lambda: node.model().age)
+        with pytest.raises(ConfigError, match="was interrupted"):
+            await node._personal.answer("0")
 
 
 async def test_a_stopped_node_fine_tunes_at_once(tmp_path):

@@ -19,7 +19,8 @@ class ModelSource(Following[Predictor]):
     """Follows the model of a table.
 
     Args:
-        path, choice, first: as for `Following`.
+        path, choice: as in `read_model`.
+        first: as for `Following`.
         embedders: for its backbones, which all its models share.
 
     Raises:
@@ -34,7 +35,7 @@ class ModelSource(Following[Predictor]):
         first: SavedModel | None = None,
     ) -> None:
         make = partial(_served, path=path, embedders=embedders or Embedders(TableConfig()))
-        super().__init__(path, choice, make, first)
+        super().__init__(path, lambda: choice, make, first)
 
 
 def _served(saved: SavedModel, path: Path, embedders: Embedders) -> ServedModel:
