@@ -166,7 +166,7 @@ class Trace:
         alone: mean accuracy of the local-only baseline; NaN unless `measure.alone` is set.
         scores_alone: those of each node in it, by name.
         gains: by name, a node's model against training alone, on test rows like its own data. The
-            first figure is the one that is shown.
+            first figure is the main one.
         baselines: (T,) accuracy of "pooled" and "fedavg", if `measure` asks for them.
         baseline_losses: (T,) their test loss, and the final one of "alone" at every sample.
         node_steps: local steps taken by each node.

@@ -16,7 +16,7 @@ from p2pfl.core.generations import steps_of
 from p2pfl.errors import TaskError
 from p2pfl.learning.comparison.local_run import LocalRun, steps_enough
 from p2pfl.learning.comparison.own_test import NO_TEST_OWNERS, lacks_test_owners, own_test
-from p2pfl.learning.comparison.paired import Difference
+from p2pfl.learning.comparison.paired import Difference, joint_verdict
 from p2pfl.learning.comparison.scoring import Candidate, Scored, Scorer
 from p2pfl.learning.data.data import count, is_empty, sorted_hashes
 from p2pfl.learning.task.device_data import DeviceData
@@ -153,12 +153,9 @@ def cautions(data: DeviceData) -> list[str]:
 
 
 def described(differences: list[Difference]) -> dict[str, Any]:
-    """Return a comparison as plain values; its verdict is "mixed" if the figures disagree."""
-    verdicts = {one.verdict for one in differences}
-    ranked = "better", "worse", "unclear", "no better"
-    verdict = next((one for one in ranked if one in verdicts), "too few rows")
+    """Return a comparison as plain values."""
     return {
-        "verdict": "mixed" if {"better", "worse"} <= verdicts else verdict,
+        "verdict": joint_verdict(differences),
         "figures": {
             one.figure: {"reference": one.reference, "value": one.value, "margin": one.margin}
             for one in differences

@@ -63,6 +63,17 @@ class Difference:
     @property
     def change_text(self) -> str:
         """The change with its margin, as in `+0.031 ± 0.012`."""
-        form = "#.3g" if self.figure == LOSS else ".3f"
+        form, size = ".3f", self.margin or abs(self.change)
+        if self.figure == LOSS and size:  # it has any scale; the margin gets two digits
+            form = f".{max(1 - math.floor(math.log10(size)), 0)}f"
         margin = "" if self.margin is None else f" ± {self.margin:{form}}"
         return f"{self.change:+z{form}}{margin}"
+
+
+def joint_verdict(differences: Iterable[Difference]) -> str:
+    """The verdict of several figures: a clear one counts, and two that disagree are "mixed"."""
+    verdicts = {one.verdict for one in differences}
+    if {"better", "worse"} <= verdicts:
+        return "mixed"
+    ranked = "better", "worse", "unclear", "no better"
+    return next((one for one in ranked if one in verdicts), "too few rows")

@@ -6,6 +6,7 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from p2pfl.learning.comparison.paired import Difference, joint_verdict
 from p2pfl.scenario.checks import last_scores
 from p2pfl.scenario.output.wording import title
 from p2pfl.scenario.trace import Scores, Trace
@@ -60,23 +61,27 @@ def gains(trace: Trace, most: int) -> Gains | None:
 
 
 def _on_own_rows(trace: Trace) -> Gains:
-    key = next(iter(trace.gains.values()))[0].figure
-    found = {name: one for name, each in trace.gains.items() for one in each if one.figure == key}
+    key, *others = (one.figure for one in next(iter(trace.gains.values())))
     times = _times(trace)
     head = ["node", f"{title(key) if key in _SIGNS else key} alone", "in the swarm", "change"]
+    head += [*(f"of {other}" for other in others), "verdict"]
     form = ".4g" if key == "loss" else ".3f"
-    rows = []
-    for name, one in found.items():
-        cells = [trace.node_labels.title(name), _text(one.reference, form), _text(one.value, form)]
-        cells += [f"{one.change_text}, {one.verdict}", *times.get(name, ())]
-        rows.append(Row(one.reference, one.value, cells))
-    better, worse = (sum(one.verdict == v for one in found.values()) for v in ("better", "worse"))
+    rows, verdicts = [], []
+    for name, each in trace.gains.items():
+        by_figure = {one.figure: one for one in each}
+        first = by_figure.get(key) or Difference(key, math.nan, math.nan, None)
+        verdicts.append(joint_verdict(each))
+        cells = [trace.node_labels.title(name), _text(first.reference, form)]
+        cells.append(_text(first.value, form))
+        cells += [by_figure[k].change_text if k in by_figure else "-" for k in (key, *others)]
+        rows.append(Row(first.reference, first.value, [*cells, verdicts[-1], *times.get(name, ())]))
+    better, worse = verdicts.count("better"), verdicts.count("worse")
     verdict = (
         f"On test rows like its own, the swarm is clearly better than training alone for "
-        f"{better:,} of {len(found):,} nodes, and worse for {worse:,}."
+        f"{better:,} of {len(rows):,} nodes, and worse for {worse:,}."
     )
-    if len(trace.scores_alone) > len(found):
-        verdict += f" The other {len(trace.scores_alone) - len(found):,} were not compared."
+    if len(trace.scores_alone) > len(rows):
+        verdict += f" The other {len(trace.scores_alone) - len(rows):,} were not compared."
     return Gains(verdict, head + _TIMES * bool(times), rows)
 
 
