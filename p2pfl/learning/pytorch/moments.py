@@ -50,7 +50,7 @@ class Moments:
         if not getattr(optimizer, "state", None):
             self._arrays = {}
             self._viewed = None
-            self.is_stale = False
+            self.is_stale = self._is_wanted = False  # those of a first step are not worth a copy
             return
         tensors: list[Tensor] = []
         index = [_signature(optimizer), encode(optimizer.state_dict()["state"], tensors)]

@@ -64,6 +64,7 @@ class LoopLearner(Learner):
         has_peers, has_met_peers: kept up to date by the node's thread.
         followed_norms: the `norm_control` while gossip is in charge of the layers.
         notes: further entries of its `state`.
+        first_weights: what `initial` has read once already, for its next call.
         describe: returns the `notes` that say how the model is built, in a run with an end.
     """
 
@@ -79,6 +80,7 @@ class LoopLearner(Learner):
         self.has_peers = self.has_met_peers = False
         self.followed_norms: NormControl | None = None
         self.notes: dict[str, NDArray[Any]] = {}
+        self.first_weights: Vector | None = None
         self.describe: Callable[[], State] = dict
         self.weights = weights
         self.cpu_clock = timing.cpu_clock
@@ -129,7 +131,8 @@ class LoopLearner(Learner):
 
     def initial(self) -> Vector:
         """The weights with which the loop joined: (d,) float32, new."""
-        return self.weights.read()
+        first, self.first_weights = self.first_weights, None
+        return self.weights.read() if first is None else first
 
     def step(self, weights: Vector, steps: int, momentum: Vector | None) -> Update:
         """Wait for the loop's next hand-over, for which `steps` is only a limit.

@@ -246,7 +246,10 @@ class LoopStart:
             self._harmless_age = (
                 min(steps_of(saved.age) // 2, _HEAD_START) if saved else _HEAD_START
             )
-        return start if saved is not None or start.age else None
+        if saved is None and not start.age:
+            self._learner.first_weights = own
+            return None
+        return start
 
     def _has_trained_on(self, own: Vector, first: list[float], saved: Checkpoint) -> bool:
         """Whether these weights are from the checkpoint's training, and not from its beginning."""
