@@ -420,6 +420,7 @@ class PlannedRun(SealedRun):
             self._name_run_in_messages()
             self.company.begin_anew()
             self.stragglers = Stragglers(self.progress, self.wait_s, self._node.clock())
+            self.member.gossip.replica.model.settle()
             self.member.begin_anew(first_replica(self._node, self.handoff.common(), Saved(), None))
 
     async def _follow_last_updates(self) -> None:

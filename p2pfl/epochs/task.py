@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
-import numpy as np
-
-from p2pfl.core.parameters import Vector, read_only
+from p2pfl.core.parameters import Vector
+from p2pfl.core.parameters.arrays import HOST
+from p2pfl.core.parameters.halves import lent
 from p2pfl.epochs.replication.links import RETRY_S
-from p2pfl.epochs.rules.local.pieces import Pieces
-from p2pfl.epochs.rules.model.common import Move
 from p2pfl.epochs.run import PlannedRun
 from p2pfl.epochs.training.sharing import Sharing
+from p2pfl.epochs.training.task_weights import TaskWeights
 from p2pfl.errors import LearnerError
 from p2pfl.gossip.training.trainer import TakenSteps, Trainer
 from p2pfl.node.components import Components
@@ -38,14 +36,15 @@ class TaskTrainer(Trainer):
     def __init__(self, node: Components, run: PlannedRun, **arguments: Any) -> None:
         super().__init__(**arguments, is_halted=run.halts_training)
         self._run = run
-        self._local = _VectorWeights(run.handoff.common().copy(), node.layout.trained_size)
+        self._local = TaskWeights(run.handoff.common().copy(), node.layout.trained_size)
         self._sharing = Sharing(
             node,
             run.handoff,
             self._local,
             watch=node.learner.optimizer_watch,
             rng=run.rng,
-            cpu_clock=lambda: 0.0,  # the node's own clock has this thread's time already
+            # on the host, all of this thread's time counts alike, and the node's clock has it
+            cpu_clock=lambda: 0.0 if self._local.arrays is HOST else node.cpu_clock(),
             say=log.info,
         )
 
@@ -61,9 +60,9 @@ class TaskTrainer(Trainer):
         self._sharing.prepare_next_step()
         if run.quota is not None:
             run.quota.charge(run.number)
-        weights = read_only(self._local.z)
+        weights, arrays = cast(Vector, lent(self._local.z)), self._local.arrays
         if self.learner.cues is not None:
-            self.learner.cues.follow = lambda at: np.zeros_like(weights[at])
+            self.learner.cues.follow = lambda at: arrays.zeros(len(weights[at]))
         count = min(count, 1 if run.quota else run.progress.batches_left)
         update, seconds, idle_s = await self._timed_steps(weights, count, None)
         return TakenSteps(update, seconds, idle_s, self.clock(), self.state.lineage)
@@ -73,10 +72,12 @@ class TaskTrainer(Trainer):
         with self.pace.work:
             self._share(steps.update)
         self.pace.end_cycle(steps.update.steps, steps.seconds, steps.idle_s)
+        if self.learner.is_lean:
+            self._local.place_on(self.learner.arrays())
 
     def _share(self, update: Update) -> None:
         run = self._run
-        self._local.z += update.delta
+        self._local.add(update.movement or update.delta)
         run.bridge.count_steps(update.steps, update.learning_rate)
         run.progress.count(update.steps)
         if run.handoff.is_alone:  # each cycle, so that a checkpoint has all steps
@@ -118,38 +119,3 @@ class TaskTrainer(Trainer):
         except LearnerError as error:
             self._sharing.reload()
             self.recorder.fault("training", f"{error}; the update was dropped")
-
-
-@dataclass
-class _VectorWeights:
-    """The `LocalWeights` of a task: one vector, which ends with the running statistics."""
-
-    z: Vector
-    trained_size: int
-    _offset: Vector | None = None
-    is_direct = True
-    has_masters = False
-
-    def wait(self) -> None:
-        """Return at once, since the learner has handed its update over."""
-
-    @contextmanager
-    def lend(self, *, with_statistics: bool) -> Iterator[tuple[Pieces, Vector]]:
-        yield Pieces([self.z[: self.trained_size]]), self.z[self.trained_size :]
-
-    def read(self) -> Vector:
-        return self.z.copy()
-
-    def load(self, weights: Vector) -> None:
-        self.z[:], self._offset = weights, None
-
-    def set_offset_aside(self, common: Vector, pending: Move, moves: Sequence[Move]) -> None:
-        self._offset = Pieces([self.z[: self.trained_size]]).take_movement(common, pending)
-
-    def add_offset_back(self) -> None:
-        if self._offset is not None:
-            self.z[: self.trained_size] += self._offset
-            self._offset = None
-
-    def merge_moments(self) -> None:
-        """Do nothing, since the learner merges them at the end of each cycle."""

@@ -1,17 +1,29 @@
 """In a run by epochs, only updates cross the bus."""
 
+import asyncio
+from types import SimpleNamespace
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.nn.functional import mse_loss
 
+import p2pfl
+from p2pfl.core.parameters.arrays import HOST
 from p2pfl.epochs.rules.local.author import Author
+from p2pfl.epochs.rules.local.factors import strongest
+from p2pfl.epochs.rules.local.mirrored import Mirror, Mirrored
 from p2pfl.epochs.rules.local.pieces import Pieces
-from p2pfl.epochs.rules.model.common import CommonModel
+from p2pfl.epochs.rules.model.common import NO_MOVE, CommonModel
 from p2pfl.epochs.rules.model.products import MatrixPlace
-from p2pfl.learning.pytorch import mirror
+from p2pfl.epochs.training.task_weights import TaskWeights
 from p2pfl.learning.pytorch.bus import free_bytes
+from p2pfl.learning.pytorch.device_arrays import DeviceArrays
+from p2pfl.learning.pytorch.flat_parameters import FlatParameters
+from p2pfl.learning.pytorch.learner import TorchLearner
 from tests.accelerator.gpu import IS_REAL, NAME
+from tests.accelerator.test_gossip import INPUTS, TARGETS, network
 from tests.epochs.slopes import check_common_steps
 from tests.epochs.test_correction import check_correction
 from tests.loop.programs import Loops, join
@@ -21,38 +33,48 @@ def values(tensors):
     return torch.cat([one.detach().cpu().float().flatten() for one in tensors]).numpy()
 
 
-@pytest.mark.parametrize(
-    ("place", "dtype"), [(NAME, torch.float32), (NAME, torch.bfloat16), ("cpu", torch.float16)]
-)
-def test_the_passes_give_what_those_of_the_host_do(place, dtype, device, monkeypatch):
-    monkeypatch.setattr(mirror, "_SEARCHED_AT_ONCE", 1000)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_passes_give_what_those_of_the_host_do(dtype, device):
     device.missing = "take", "put_", "linalg_qr"
     torch.manual_seed(0)
-    tensors = [
-        one.to(place, dtype) for one in (torch.randn(70), torch.randn(40, 64), torch.randn(9))
-    ]
+    shapes = (70,), (40, 64), (9,), (64, 40)
+    tensors = [torch.randn(shape).to(NAME, dtype) for shape in shapes]
     tensors[1] = tensors[1].T
-    matrix, rng, z = MatrixPlace(70, 64, 40), np.random.default_rng(0), values(tensors)
+    matrices = MatrixPlace(70, 64, 40), MatrixPlace(2639, 64, 40)
+    rng, z = np.random.default_rng(0), values(tensors)
     common, spans = CommonModel(z.copy()), [slice(3, 1500), slice(2000, z.size)]
-    both = mirror.Mirrored(tensors, None), Pieces([z])
-    probes = {matrix: rng.integers(-9, 9, (3, 40), np.int8)}
+    arrays = DeviceArrays(tensors[0].device, has_stream=False)
+    arrays.batch = 1000
+    flat, mirror = FlatParameters(tensors, None), Mirror(arrays)
+    probes = {one: rng.integers(-9, 9, (5, 40), np.int8) for one in matrices}
 
     def move():  # mostly too small for 16 bits
         moved = rng.standard_normal(z.size, np.float32) / 1000
-        found = Author(rng, [matrix]).take(Pieces([moved]), 0 * moved, 200, 1.0)[1]
+        found = Author(rng, matrices).take(Pieces([moved]), 0 * moved, 400, 1.0)[1]
         common.add(found)
         return found
 
+    def passes(one, theirs, own):
+        one.add(theirs, own=own, times=-0.5)
+        sketch = one.sketch(common.weights, probes)
+        above = one.above(common.weights, spans, 2e-3)
+        products = tuple(found.product for found in strongest([sketch], 0.7, one.arrays))
+        assert len(products) == 2
+        Pieces([sent := np.zeros_like(z)]).add(NO_MOVE._replace(products=products))
+        found = one.sample(common.weights, spans, 7, 2), np.array(one.norms(common.weights))
+        return above.at, sent, above.values, *found, *one.arrays.get_all(sketch[1:])
+
     for _ in range(3):
-        theirs, own, found = move(), move(), []
-        for one in both:
-            one.add(theirs, own=own, times=-0.5)
-            (sketch,) = one.sketches(common.weights, probes)
-            above = one.above(common.weights, spans, 2e-3)
-            found.append([one.sample(common.weights, spans, 7, 2), *above[:2], *sketch])
-        assert np.array_equal(found[0][1], found[1][1])
-        for ours, expected in zip(*found, strict=True):
-            assert ours == pytest.approx(expected, abs=1e-3 * float(abs(expected).max()))
+        moves = move(), move()
+        with arrays.working(), flat.lent() as lent:
+            ours = passes(Mirrored(lent, mirror), *moves)
+        hosts = passes(Pieces([z]), *moves)
+        assert np.array_equal(ours[0], hosts[0])
+        # a value at the edge may be rounded to the next integer
+        assert np.linalg.norm(ours[1] - hosts[1]) < 0.2 * np.linalg.norm(hosts[1])
+        for one, expected in zip(ours[2:], hosts[2:], strict=True):
+            assert one == pytest.approx(expected, abs=1e-3 * float(abs(expected).max()))
+    assert not arrays.fault
 
 
 def member(device, place, dtype=torch.float32, moves_to=None):
@@ -100,6 +122,96 @@ def test_steps_and_mixed_move_little_and_meetings_have_the_bits_of_a_cpu(loops, 
     for one in (*used[3:], shown):  # at first, the mirror and a checkpoint cross
         assert max(one.bytes_up, one.bytes_down) < 350_000
         assert one.waits < 22, "that would be one for each parameter"
+
+
+async def test_a_task_keeps_its_weights_on_the_device_and_ends_with_those_of_a_cpu(
+    device, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("p2pfl.learning.pytorch.learner.PART_VALUES", 0)
+    step, uploads = TorchLearner.step, []
+
+    def counted(self, *arguments):
+        with device.counting() as usage:
+            update = step(self, *arguments)
+        if NAME in self.summary:
+            uploads.append(usage.bytes_up + usage.bytes_down)
+        return update
+
+    def start(name, place, rows, **options):
+        data = INPUTS[rows].numpy(), TARGETS[rows].numpy()
+        task = SimpleNamespace(
+            model=network, loss=mse_loss, train_data=data, test_data=data, epochs=20, batch_size=32
+        )
+        train = {"steps_max": 1, "cycle_min_s": 0.01}
+        options |= {"bind": "127.0.0.1", "mdns": False, "device": place, "train": train}
+        options |= {"name": name, "members": 2, "state_dir": tmp_path / name}
+        return p2pfl.start_node("both", task=task, **options)
+
+    monkeypatch.setattr(TorchLearner, "step", counted)
+    async with (
+        start("a", "auto", slice(32)) as a,
+        start("b", "cpu", slice(32, 64), peers=[a.address]) as b,
+    ):
+        await asyncio.gather(a.stopped(), b.stopped())
+    own_count = {"1.num_batches_tracked": 0}
+    np.testing.assert_equal(a.weights() | own_count, b.weights() | own_count)
+    (model := network()).load_state_dict({k: torch.from_numpy(v) for k, v in a.weights().items()})
+    assert mse_loss(model(INPUTS), TARGETS) < 0.5 * mse_loss(network()(INPUTS), TARGETS)
+    assert IS_REAL or max(uploads[1:]) < 30_000, "the model has 54,000 values, and a batch 2,200"
+
+
+def test_a_tasks_weights_do_on_the_device_what_they_do_on_the_host():
+    def course(arrays):
+        rng, matrix = np.random.default_rng(0), MatrixPlace(10, 40, 50)
+        common = CommonModel(rng.standard_normal(2013, np.float32))
+        weights, seen = TaskWeights(common.weights.copy(), 2010), []
+        for cycle in range(4):
+            moved = rng.standard_normal(2010, np.float32) / 100
+            theirs = Author(rng, [matrix]).take(Pieces([moved]), 0 * moved, 200, 1.0)[1]
+            common.add(theirs)
+            weights.place_on(arrays if cycle < 3 else HOST)
+            with weights.lend(with_statistics=True) as (z, statistics):
+                z.add(theirs)
+                statistics += 1
+                if cycle:  # the first common step finds no mirror
+                    seen.append(z.norms(common.weights))
+            weights.set_offset_aside(common.weights, NO_MOVE, [])
+            assert weights.arrays.get(weights.z)[:2010] == pytest.approx(common.weights[:2010])
+            weights.add(weights.arrays.put(rng.standard_normal(2013, np.float32) / 100))
+            weights.add_offset_back()
+        return np.concatenate([*seen, weights.read()])
+
+    arrays = DeviceArrays(torch.zeros(0, device=NAME).device)
+    assert course(arrays) == pytest.approx(course(HOST), abs=1e-4)
+    assert not arrays.fault
+
+
+def short_run(place, after_end=lambda model: None):
+    model = network().to(place)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    with join(model, optimizer, samples=20) as swarm:
+        for _ in swarm.steps(3, wait_for=2):
+            model(torch.randn(8, 64).to(place)).square().mean().backward()
+            optimizer.step()
+            swarm.step()
+        after_end(model)
+    return values(model.parameters()).tobytes()
+
+
+def test_without_an_operator_the_cpu_does_that_part_and_the_user_is_told(loops, standin, caplog):
+    standin.missing = ("dot",)
+    a, b = loops.together(a=lambda: short_run(NAME), b=lambda: short_run("cpu"))
+    assert a == b
+    assert caplog.text.count("aten::dot is not implemented") == 1
+
+
+def test_a_write_after_the_end_is_noticed_and_a_move_is_none(loops, caplog):
+    a, b = loops.together(
+        a=lambda: short_run(NAME, lambda model: model[2].weight.data[7, 7].add_(1)),
+        b=lambda: short_run(NAME, lambda model: model.cpu()),
+    )
+    assert a == b
+    assert caplog.text.count("the sealed model replaces") == 1
 
 
 def test_a_far_member_learns_with_a_mirror_what_it_does_without(device):

@@ -124,6 +124,10 @@ class Arrays:
         """Return `a @ b` in the full precision of their type, whatever a script has set."""
         return matmul(a, b)
 
+    def add_product(self, matrix: Array, a: Array, b: Array, times: float) -> None:
+        """Add a multiple of `a @ b` in place; their values may be rounded to 11 bits for that."""
+        matrix += times * self.matmul(a, b)
+
     def inverse_cholesky(self, grams: Array) -> Array:
         """Return the inverse of the lower factor of each positive definite matrix, (k, n, n)."""
         return np.linalg.inv(np.linalg.cholesky(grams))

@@ -14,9 +14,10 @@ from p2pfl.core.lateness import is_due_to_stalls, overlap_s
 from p2pfl.core.parameters import Vector, squared
 from p2pfl.core.parameters.initial import UNRELATED
 from p2pfl.epochs.replication.handoff import Draft, Handoff, OwnStatistics, ToNode
-from p2pfl.epochs.replication.holder import Holder
+from p2pfl.epochs.replication.holder import BUSY_S, Holder
 from p2pfl.epochs.replication.inbox import Inbox
 from p2pfl.epochs.replication.links import RETRY_S
+from p2pfl.epochs.rules.model.coding import pack_products
 from p2pfl.epochs.rules.model.notes import Note
 from p2pfl.epochs.rules.model.products import matrices_of
 from p2pfl.epochs.rules.model.replica import CommonReplica
@@ -78,6 +79,7 @@ class EpochsMember(Holder):
             me=seat.key,
             send=send,
             common=lambda: self.gossip.replica.weights,
+            backlog=lambda: self.gossip.replica.model.backlog,
             inbox=self.inbox,
             progress=self.progress,
             pace=self.pace,
@@ -98,7 +100,7 @@ class EpochsMember(Holder):
         self._delivered_at = -math.inf
         self._stalled_before_s = 0.0
         self._followed: object = None
-        self._may_greet = False
+        self._may_greet = self._is_adding_backlog = False
 
     def _work(self) -> dict[str, Work]:
         seats = self.gossip.roster.seats | {self.seat.key: self.seat}
@@ -162,7 +164,11 @@ class EpochsMember(Holder):
                 self._own = Change(
                     self._next_entry(draft), *draft.change, b"", 0, draft.batch_statistics
                 )
-                self._publish(self._own, draft.content._replace(note=self.next_note, lag=self._lag))
+                factors = draft.content.factors or pack_products(draft.unpacked)
+                content = draft.content._replace(
+                    factors=factors, note=self.next_note, lag=self._lag
+                )
+                self._publish(self._own, content)
                 self.next_note = None
                 self._sent_at = self._node.clock()
                 self._stalled_before_s = self._node.lateness.stalled_s(self._sent_at)
@@ -243,7 +249,30 @@ class EpochsMember(Holder):
         finally:
             self.inbox.lock.release()
         self._follow_work()
+        if self.gossip.replica.model.is_behind and not self._is_adding_backlog:
+            self._is_adding_backlog = True
+            self._spawn(self._add_backlog(), name="backlog of the common model")
         return True
+
+    @property
+    def _may_put_off(self) -> bool:
+        return self.handoff.has_mirror
+
+    async def _add_backlog(self) -> None:
+        try:
+            await self._catch_up()
+        finally:
+            self._is_adding_backlog = False
+
+    async def _catch_up(self) -> None:
+        """Hold the lock for one slab at a time, so that no step waits for longer than that."""
+        while (model := self.gossip.replica.model).is_behind:
+            if is_free := self.inbox.lock.acquire(blocking=False):
+                try:
+                    model.catch_up()
+                finally:
+                    self.inbox.lock.release()
+            await asyncio.sleep(0 if is_free else BUSY_S)
 
     def _on_added(self, change: Change) -> None:
         self._bridge.on_changed()

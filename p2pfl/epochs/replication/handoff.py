@@ -16,6 +16,7 @@ from p2pfl.core.parameters import Vector
 from p2pfl.epochs.replication.inbox import Inbox
 from p2pfl.epochs.rules.model.common import Move
 from p2pfl.epochs.rules.model.notes import Counting, Note, Wild
+from p2pfl.epochs.rules.model.products import Product
 from p2pfl.epochs.rules.model.update import BatchStatistics, Content
 from p2pfl.epochs.rules.network.pace import UpdatePace
 from p2pfl.epochs.rules.plan.progress import SwarmProgress, Work
@@ -31,7 +32,7 @@ class Draft(NamedTuple):
         counted: how many batches this process had trained when it made the draft.
         work: this member's progress, in which `batches` are only those that the draft adds.
         is_last: the member takes no further step in this run.
-        content: the update as it is sent.
+        content: the update as it is sent, but for what is `unpacked`.
         change: what it adds to the parameters and the running statistics of the common model.
         weights: the whole model, which a member alone hands over in place of an update.
     """
@@ -45,6 +46,11 @@ class Draft(NamedTuple):
     change: tuple[Move, Vector] | None = None
     weights: Vector | None = None
     batch_statistics: BatchStatistics | None = None
+
+    @property
+    def unpacked(self) -> tuple[Product, ...]:
+        """The products that the node is to pack, since the content lacks them."""
+        return () if self.change is None or self.content.factors else self.change[0].products
 
 
 class StepReport(NamedTuple):
@@ -80,6 +86,7 @@ class Handoff:
         me: this member's key.
         send: passes a message to `PlannedRun._take` in the node's thread, without waiting.
         common: returns the weights of the common model, which only the node writes.
+        backlog: returns what those still lack while there is a mirror; call it under the lock.
         inbox: queues the others' updates for the training thread, and has the lock.
         divergences: queues the others' reports of very large steps, for the `Guard`.
         batch_statistics: has each peer's latest, until the `Correction` pops them.
@@ -90,6 +97,7 @@ class Handoff:
     me: str
     send: Callable[[ToNode], None]
     common: Callable[[], Vector]
+    backlog: Callable[[], Move]
     inbox: Inbox
     divergences: deque[tuple[str, Wild]] = field(default_factory=deque)
     batch_statistics: dict[str, BatchStatistics] = field(default_factory=dict)
@@ -99,6 +107,7 @@ class Handoff:
     # Written by the training thread:
     drafted: int = 0  # the number of the latest draft
     own_counting: Counting | None = None  # the mean weight and staleness of its updates
+    has_mirror: bool = False  # an accelerator has the common model, so the host's may lag
 
     # Written by the node's thread:
     added: int = 0  # the latest draft that the common model has; read it under the lock

@@ -137,6 +137,14 @@ class Holder:
             self.gossip.replica.can_add or (download and download.is_whole)
         )
 
+    @property
+    def _may_put_off(self) -> bool:
+        """Whether the weights may lag behind the updates; a host's never do."""
+        return False
+
+    async def _catch_up(self) -> None:
+        """Return once the weights have all that was put off."""
+
     def _write(self) -> bool:
         """Change the weights, for one turn of the event loop; False if nothing was done."""
         if not self._can_write:
@@ -145,7 +153,7 @@ class Holder:
         if gossip.download is not None and gossip.download.is_whole:
             self._take_download(gossip.download)
         while gossip.replica.can_add and values < CHUNK:
-            change = gossip.replica.add_next()
+            change = gossip.replica.add_next(may_wait=self._may_put_off)
             values += change.move.size
             self._on_added(change)
         return True
@@ -222,6 +230,7 @@ class Holder:
         work = replica.freezing(self._room())
         self._readers += 1
         try:
+            await self._catch_up()
             next(work)
             while True:
                 next(work)

@@ -14,7 +14,7 @@ the plain script. Where the members' data differ, `Sharing.prepare_next_step` ap
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import NamedTuple
 
@@ -25,7 +25,8 @@ from p2pfl.core.update.optimizer_watch import OptimizerWatch
 from p2pfl.epochs.replication.handoff import Draft, ForGuests, Handoff
 from p2pfl.epochs.rules.local.author import Author
 from p2pfl.epochs.rules.local.deferral import STALE, Deferral
-from p2pfl.epochs.rules.local.pieces import TrainedWeights
+from p2pfl.epochs.rules.local.factors import packed_bytes
+from p2pfl.epochs.rules.local.pieces import Pieces, TrainedWeights
 from p2pfl.epochs.rules.local.unsent import Unsent, too_little
 from p2pfl.epochs.rules.model.coding import pack_moments
 from p2pfl.epochs.rules.model.common import NO_MOVE, Move
@@ -164,7 +165,7 @@ class Sharing:
             moves = [self._author.last_move, *self._deferral.moves]
             # A gradient that misses the latest update is stale, which a high rate does not bear.
             pending = self._latest_move if self._handoff.added < self._handoff.drafted else NO_MOVE
-            self._weights.set_offset_aside(self._handoff.common(), pending, moves)
+            self._weights.set_offset_aside(self._common(), pending, moves)
             self.is_at_common_model = True
         self._cost_s += self._cpu_clock() - self._cpu_at_start
 
@@ -296,10 +297,28 @@ class Sharing:
                 is_needed = has_statistics and (sends_measures or gets_statistics)
                 with self._weights.lend(with_statistics=is_needed) as (z, statistics):
                     yield _Locked(z, statistics, arrivals, dense, work, shares, sends_measures)
+            handoff.has_mirror = self._weights.has_mirror
         if sends_measures:
             handoff.send(Note(counting=handoff.own_counting))
             batches = work[handoff.me].batches
             self._measures_due = batches + min(_MEASURES_EVERY, batches // 4 + 1)
+
+    def _common(self) -> Vector:
+        """Return the common model, under the lock; beside a mirror, it may lack its backlog."""
+        return self._handoff.common() if self._weights.has_mirror else self._whole_common()
+
+    def _whole_common(self) -> Vector:
+        """Only the node writes the model, so a member that has lost its mirror makes a copy."""
+        common = self._handoff.common()
+        if (backlog := self._handoff.backlog()).products:
+            Pieces([common := common.copy()]).add(backlog)
+        return common
+
+    def _common_in_z(self) -> AbstractContextManager[Vector]:
+        """Lend that part of the common model which z has got; a mirror has just that."""
+        if self._weights.has_mirror:
+            return nullcontext(self._common())
+        return self._deferral.left_out_of(self._common())
 
     def _add_arrivals(self, model: _Locked, *, defers: bool = True) -> None:
         """Add the others' updates to z, and scale this member's previous one down to its weight.
@@ -325,7 +344,7 @@ class Sharing:
         With `can_wait`, a very large first update is held back until the others have trained,
         since it is intended if theirs are as large.
         """
-        with self._deferral.left_out_of(self._handoff.common()) as common:
+        with self._common_in_z() as common:
             self._unsent_norm, model_norm = model.z.norms(common)
             try:
                 may_send = self.guard.clears(self._unsent_norm, model_norm, can_wait=can_wait)
@@ -338,9 +357,9 @@ class Sharing:
 
     def _compress(self, model: _Locked, weight: float, nbytes: int) -> Draft:
         """Encode the unsent training times `weight` in about `nbytes`, by low rank or top-k."""
-        handoff = self._handoff
-        with self._deferral.left_out_of(handoff.common()) as common:
-            content, move = self._author.take(model.z, common, nbytes, weight)
+        handoff, packs = self._handoff, not self._weights.has_mirror  # its device would stand idle
+        with self._common_in_z() as common:
+            content, move = self._author.take(model.z, common, nbytes, weight, packs=packs)
         if handoff.has_high_latency and handoff.unconfirmed >= STALE:
             self._author.weigh_half(model.z)
         self._weighing.agreement.record(handoff.me, move)
@@ -399,8 +418,13 @@ class Sharing:
         peers = max(len(handoff.present) - 1, 1)
         rounds = (1 + max((handoff.received - received) / peers, 1)) / 2
         nbytes = sum(len(part) for part in draft.content if isinstance(part, bytes))
+        nbytes += packed_bytes(draft.unpacked)
         pace.on_measures(len(draft.content.statistics) + len(draft.content.moments), nbytes)
-        pace.on_update(now, (cost_s + handoff.node_cpu_s - cpu_s) / rounds, self._step_s, nbytes)
+        node_s = handoff.node_cpu_s - cpu_s
+        if handoff.has_mirror:
+            pace.on_update(now, cost_s / rounds, self._step_s, nbytes, node_s / rounds)
+        else:
+            pace.on_update(now, (cost_s + node_s) / rounds, self._step_s, nbytes)
 
     # --- rarer cases -----------------------------------------------------------------------------
 
@@ -419,7 +443,8 @@ class Sharing:
     def _reload(self) -> None:
         handoff = self._handoff
         handoff.inbox.take()
-        self._weights.load(handoff.common())
+        self._weights.load(self._whole_common())
+        handoff.has_mirror = self._weights.has_mirror
         self.is_at_common_model = False
         if not self._updates:  # the run begins from another member's weights
             self._unsent = self._nothing_unsent()

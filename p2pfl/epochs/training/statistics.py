@@ -102,7 +102,7 @@ class RunningStatistics:
         if self._vote.has_passed or not self._common.size:
             return
         if own is None:
-            with self._weights.lend(with_statistics=True) as (_, statistics):
+            with self._weights.lend_statistics() as statistics:
                 own = statistics.copy()
         if not np.abs(own).max() <= WEIGHT_MAX:  # its next update reports that
             return
@@ -179,7 +179,7 @@ class RunningStatistics:
         elif frozen is None or not (layers.is_untouched and np.array_equal(frozen, self._common)):
             with self._handoff.inbox.locked():
                 frozen = self._common.copy()
-            with self._weights.lend(with_statistics=True) as (_, statistics):
+            with self._weights.lend_statistics() as statistics:
                 statistics[:] = frozen
             self.release()
             layers.freeze()

@@ -19,6 +19,10 @@ class LocalWeights(Protocol):
         """Whether `lend` gives them in place, without copying the model."""
 
     @property
+    def has_mirror(self) -> bool:
+        """Whether their accelerator has the common model, so that they ignore the host's."""
+
+    @property
     def has_masters(self) -> bool:
         """Whether the optimizer steps finer copies, which lose their low bits with each write."""
 
@@ -29,6 +33,9 @@ class LocalWeights(Protocol):
         self, *, with_statistics: bool
     ) -> AbstractContextManager[tuple[TrainedWeights, Vector]]:
         """Give the parameters and, if asked, the running statistics; changes to both stay."""
+
+    def lend_statistics(self) -> AbstractContextManager[Vector]:
+        """Give the running statistics alone; changes to them stay."""
 
     def read(self) -> Vector:
         """Return a copy, (d,) float32."""

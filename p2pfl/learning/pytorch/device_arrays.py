@@ -35,16 +35,20 @@ _CAPTURE_MODE_THREAD_LOCAL = 1
 
 
 class DeviceArrays(Arrays):
-    """Computes with torch on this device; `Arrays` describes each method."""
+    """Computes with torch on this device; `Arrays` describes each method.
+
+    Args:
+        has_stream: False leaves the work on the script's stream, for use by its own thread alone.
+    """
 
     xp = torch
     batch = 1 << 24
     codec_batch = 1 << 23
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, *, has_stream: bool = True) -> None:
         self.device = device
         self._backend: Any = torch.get_device_module(device)
-        self._stream = self._backend.Stream(device, priority=-1)
+        self._stream: Any = self._backend.Stream(device, priority=-1) if has_stream else None
         self._is_cuda = device.type == "cuda" and torch.version.cuda is not None
         self._fallback = _CpuFallback()
         self._of_thread = threading.local()
@@ -65,7 +69,8 @@ class DeviceArrays(Arrays):
         with ExitStack() as stack:
             if self._is_cuda:
                 stack.enter_context(_ignoring_captures())
-            stack.enter_context(self._backend.stream(self._stream))
+            if self._stream is not None:
+                stack.enter_context(self._backend.stream(self._stream))
             if torch.is_autocast_enabled(self.device.type):
                 stack.enter_context(torch.autocast(self.device.type, enabled=False))
             if torch.is_inference_mode_enabled():
@@ -181,6 +186,10 @@ class DeviceArrays(Arrays):
         if self._is_cuda and torch.backends.cuda.matmul.fp32_precision == "tf32":
             return (a.double() @ b.double()).to(a.dtype)
         return a @ b
+
+    def add_product(self, matrix: Array, a: Array, b: Array, times: float) -> None:
+        """See `Arrays`."""
+        matrix.addmm_(a, b, alpha=times)
 
     def inverse_cholesky(self, grams: Array) -> Array:
         """See `Arrays`."""

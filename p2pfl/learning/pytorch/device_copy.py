@@ -33,6 +33,12 @@ class DeviceCopy:
         return any(download([(one != copy.to(one)).any() for one, copy in pairs]))
 
 
+def fingerprint(parameters: Sequence[Tensor]) -> bytes:
+    """Return what changes with their values, but not with a move or a cast to a wider type."""
+    sums = download([checksums_on_device(bytes_of(one.detach().float())) for one in parameters])
+    return np.concatenate(sums).tobytes()
+
+
 def differences(
     parameters: Sequence[Tensor], meant: Vector
 ) -> Iterator[tuple[Tensor, Tensor, list[slice]]]:

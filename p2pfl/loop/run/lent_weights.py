@@ -25,7 +25,7 @@ class LentWeights:
         common: the model that the program holds, but for its rounding.
     """
 
-    is_direct = has_masters = False
+    is_direct = has_mirror = has_masters = False
     watch = None
 
     def __init__(self, learner: LoopLearner, common: Vector) -> None:
@@ -47,6 +47,12 @@ class LentWeights:
         z, trained = self.read(), self._weights.layout.trained_size
         yield Pieces([z[:trained]]), z[trained:]
         self.load(z)
+
+    @contextmanager
+    def lend_statistics(self) -> Iterator[Vector]:
+        """See `LocalWeights`."""
+        with self.lend(with_statistics=True) as (_, statistics):
+            yield statistics
 
     def read(self) -> Vector:
         """See `LocalWeights`."""
@@ -84,6 +90,10 @@ class LentWeights:
         """See `LocalWeights`."""
         if self._learner.moments is not None:
             self._learner.moments.merge()
+
+    def fingerprint(self) -> bytes:
+        """Return what changes with the program's model; it means nothing to another process."""
+        return self._weights.digest()
 
     def release(self) -> None:
         """Free what was rounded away, once the run is over."""

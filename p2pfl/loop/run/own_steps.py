@@ -78,6 +78,7 @@ class OwnSteps:
             say=say,
         )
         self.statistics = self._sharing.statistics
+        self.fingerprint = self._lent.fingerprint
         self._cycle_began = self._node.clock()
         self._cycle_due = 0.0
         self._failures = 0
@@ -115,12 +116,16 @@ class OwnSteps:
                 sharing.go_to_common_model()
                 self._met.before_step(is_common=True)
 
-    def close(self, *, is_last: bool) -> None:
-        """Send a larger update now; the common model must have all earlier ones."""
+    def close(self, *, is_last: bool, is_leaving: bool = False) -> None:
+        """Send a larger update now; the common model must have all earlier ones.
+
+        Args:
+            is_leaving: the last checkpoint follows, although the run goes on.
+        """
         self.put_back()
         with self.sharing() as sharing:
             sharing.send_at_end(is_last=is_last)
-            self._end_cycle(is_thorough=True)
+            self._end_cycle(is_thorough=True, with_moments=is_last or is_leaving)
 
     def release(self) -> None:
         """Make the layers plain, and free a device's memory; a script may keep its closed swarm."""

@@ -72,7 +72,7 @@ class Lifecycle:
         self._learner = learner
         self._weights = learner.weights
         self._model = b""  # the digest of the agreed model
-        self._written = b""  # and of the program's copy, which its type may have rounded
+        self._written = b""  # the fingerprint of the program's copy, which its type may round
         self._reported: dict[bytes, Evaluation] = {}
         self.is_closed = False
 
@@ -128,7 +128,7 @@ class Lifecycle:
                 "this evaluation comes after the seal, so `p2pfl report` lacks it; evaluate "
                 "before the swarm is closed"
             )
-        elif self.digest() != self._written:
+        elif self.own.fingerprint() != self._written:
             self.news.warn_once("this evaluation is not of the run's result, so the seal lacks it")
         else:
             self._reported = {self._model: found}
@@ -198,7 +198,7 @@ class Lifecycle:
         layout = self._weights.layout.digest
         if not (self._is_alone and self.digest() == model_digest(layout, weights)):
             self.own.model.load_common(weights)
-        self._written, self.has_late_steps = self.digest(), False
+        self._written, self.has_late_steps = self.own.fingerprint(), False
 
     def digest(self) -> bytes:
         """Return that of the program's model."""
@@ -234,7 +234,7 @@ class Lifecycle:
         run.allow_final_seal(self._reported)
         self.news.wait(lambda: self._course.phase is MemberPhase.DONE)
         final, last_words = run.final, self._course.last_words
-        is_changed = self.digest() != self._written
+        is_changed = self.own.fingerprint() != self._written
         if is_changed and self.place.meetings and not self.has_late_steps:
             last_words += (
                 ". The seal is of the last model, not of the one that this script has loaded"
@@ -270,7 +270,7 @@ class Lifecycle:
         if sync and self._thread.is_running and self._course.has_begun:
             if not member.is_catching_up and self._settle(SYNC_TIMEOUT_S):
                 with self.own.without_loaded(puts_back=False):
-                    self.own.close(is_last=False)
+                    self.own.close(is_last=False, is_leaving=True)
                 self.news.wait(lambda: not member.handoff.is_in_flight, _PARTING_S)
             if not self._is_alone:
                 self.own.reload()

@@ -9,11 +9,20 @@ import pytest
 
 from p2pfl.core.parameters import Entry as Array
 from p2pfl.core.parameters import Layout
+from p2pfl.core.parameters.arrays import HOST
 from p2pfl.epochs.rules.local.author import Author
+from p2pfl.epochs.rules.local.factors import strongest
 from p2pfl.epochs.rules.local.pieces import Pieces
-from p2pfl.epochs.rules.model import coding
+from p2pfl.epochs.rules.model import coding, common
 from p2pfl.epochs.rules.model.common import NO_MOVE, UNIT, CommonModel, Move
-from p2pfl.epochs.rules.model.products import STEPS, MatrixPlace, Product, matrices_of
+from p2pfl.epochs.rules.model.products import (
+    RANK_MAX,
+    STEPS,
+    MatrixPlace,
+    Product,
+    matrices_of,
+    merged,
+)
 from p2pfl.epochs.rules.model.update import Content, LogEntry, pack_update
 from p2pfl.errors import LearnerError, TaskError, WireError
 from tests.epochs.rules.swarm import Member
@@ -115,6 +124,36 @@ def test_sums_are_those_of_integers_in_any_order(scale):
         assert (
             model.weights[MATRIX.span].tobytes() == np.float32(units * UNIT)[MATRIX.span].tobytes()
         )
+
+
+@pytest.mark.parametrize("scale", [1e-8, 0.9, 4])
+def test_products_that_wait_give_the_same_bits_and_do_not_pile_up(scale, monkeypatch):
+    monkeypatch.setattr(common, "_SLAB", 30_000)
+    rng, at = np.random.default_rng(0), np.arange(60, 70_000, 997)
+    moves = [Move(at, np.full(at.size, value, np.float32)) for value in (9, -9, 3)]
+    moves += [NO_MOVE._replace(products=(product(seed % 2, step=54),)) for seed in range(12)]
+    moves += [NO_MOVE._replace(products=(product(seed, rank=60, step=30),)) for seed in range(3)]
+    at_once, later = (CommonModel(noise(SIZE) * np.float32(scale)) for _ in range(2))
+    for index in rng.permutation(len(moves)):
+        at_once.add(moves[index])
+        later.add(moves[index], may_wait=rng.random() < 0.9)
+        if later.is_behind and rng.random() < 0.3:
+            later.catch_up()
+        assert np.allclose(later.weights + dense(later.backlog), at_once.weights, atol=1e-5)
+        assert all(len(one.steps) <= RANK_MAX for one in merged(later.backlog.products))
+    later.settle()
+    assert later.weights.tobytes() == at_once.weights.tobytes()
+    assert later.carry_of(slice(None)).tobytes() == at_once.carry_of(slice(None)).tobytes()
+
+
+def test_a_matrix_that_is_not_finite_spoils_no_other_of_its_stack():
+    matrices = [MatrixPlace(at * 4096, 64, 64) for at in range(3)]
+    z = np.concatenate([noise(4096), np.full(4096, np.nan, np.float32), np.zeros(4096, np.float32)])
+    probes = {one: np.random.default_rng(0).integers(-9, 9, (6, 64), np.int8) for one in matrices}
+    with np.errstate(invalid="ignore"):
+        found = strongest([Pieces([z / 100]).sketch(np.zeros_like(z), probes)], 1.0, HOST)
+        ranks = {one.product.matrix: (len(one.product.steps), len(one.probes)) for one in found}
+    assert ranks == {matrices[0]: (4, 6), matrices[2]: (0, 0)}
 
 
 def test_folding_keeps_a_products_length():

@@ -63,3 +63,10 @@ def test_moments_and_statistics_get_a_tenth_of_the_bytes():
         measures.append(2 * pace.count * pace.can_measure)
         pace.on_measures(measures[-1], pace.count + measures[-1])
     assert sum(measures) / (sum(measures) + 200 * pace.count) == pytest.approx(0.1, abs=0.01)
+
+
+@pytest.mark.parametrize(("cost_s", "beside_s", "due"), [(0.05, 0.3, 0.35), (0.2, 0.3, 0.8)])
+def test_the_node_may_work_beside_an_accelerator_for_most_of_the_time(cost_s, beside_s, due):
+    pace = UpdatePace(1000, 0.01)
+    pace.on_update(0, cost_s, 0.06, pace.count, beside_s)
+    assert pace.due == pytest.approx(due)

@@ -68,11 +68,14 @@ class Author:
         self._in_full = second, weight
 
     def take(
-        self, z: TrainedWeights, common: Vector, nbytes: int, weight: float
+        self, z: TrainedWeights, common: Vector, nbytes: int, weight: float, *, packs: bool = True
     ) -> tuple[Content, Move]:
         """Return an update of about so many bytes, and what it adds to the common model.
 
         The common model must have the previous update, and z all others that it has.
+
+        Args:
+            packs: if not, the caller is to give the content its `factors`.
 
         Raises:
             LearnerError: z is not finite.
@@ -87,7 +90,7 @@ class Author:
             content, move = self._single_values(z, common, spans, min(count, VALUES_MAX), weight)
         move = move._replace(products=tuple(products))
         self._in_full = move, weight
-        return content._replace(factors=pack_products(products)), move
+        return content._replace(factors=pack_products(products if packs else ())), move
 
     def sample(self, z: TrainedWeights, common: Vector) -> Vector:
         """Return the movement of some of the values that have moved by more than a rounding."""
@@ -119,18 +122,15 @@ class Author:
             for matrix, rank in ranks.items()
             if rank
         }
-        products, failed = [], set()
-        for matrix, sketch in zip(probes, z.sketches(common, probes), strict=True):
-            if (directions := factors.directions_of(sketch)) is None:
-                failed.add(matrix)
-                continue
-            self._probes[matrix] = factors.as_probes(directions)
-            product = factors.rounded(matrix, directions, ranks[matrix], weight)
-            if product.reach > REACH_MAX:
-                failed.add(matrix)
-            elif product.steps.size:
-                products.append(product)
-        return products, failed
+        products, failed = [], set(probes)
+        for stacks in factors.batches(probes, z.arrays.batch):
+            sketches = [z.sketch(common, {one: probes[one] for one in stack}) for stack in stacks]
+            for product, last in factors.strongest(sketches, weight, z.arrays):
+                self._probes[product.matrix] = last
+                if product.reach <= REACH_MAX:
+                    failed.remove(product.matrix)
+                    products += [product] if product.steps.size else []
+        return sorted(products, key=lambda one: one.matrix), failed
 
     def _single_values(
         self, z: TrainedWeights, common: Vector, spans: list[slice], count: int, weight: float

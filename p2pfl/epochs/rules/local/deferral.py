@@ -59,9 +59,7 @@ class Deferral:
             room -= second.nbytes
         if not self._parts:
             self._sum = None
-        elif summands:
-            if self._sum is None:
-                self._sum = np.zeros(self._size, np.float32)
+        elif summands and self._sum is not None:
             Pieces([self._sum]).add(*summands)
         return moves
 
@@ -73,9 +71,12 @@ class Deferral:
     @contextmanager
     def left_out_of(self, common: Vector) -> Iterator[Vector]:
         """Lend the common model without `moves`; z differs from that by its own movement alone."""
-        if (values := self._sum) is None:
+        if not self._parts:
             yield common
             return
+        if (values := self._sum) is None:  # a member with a mirror never needs it
+            values = self._sum = np.zeros(self._size, np.float32)
+            Pieces([values]).add(*self.moves)
         try:  # in place, which saves a copy of the model
             yield np.subtract(common, values, out=values)
         finally:

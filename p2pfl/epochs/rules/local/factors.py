@@ -6,17 +6,19 @@ one pass over E, which gives its *sketch*:
 
     image = probes @ E.T        back = image @ E
 
-All else works on these two thin arrays, so E may stay on an accelerator.
+All else works on these two thin arrays, where they lie, and on a *stack* of all with one shape at a
+time. The host gets only their Gram matrices, and the rounded factors.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import batched, compress
 from typing import NamedTuple
 
 import numpy as np
 
-from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.matmul import matmul
+from p2pfl.core.parameters.arrays import Array, Arrays
 from p2pfl.epochs.rules.model.products import STEPS, Factor, Floats, MatrixPlace, Product
 
 BYTES_PER_VALUE = 0.27
@@ -26,20 +28,23 @@ _SPARE = 2
 _NOISE = 1e-5
 """Of the strongest direction's energy; float32 cannot tell a weaker one from rounding errors."""
 _FACTOR_MAX = 127
+_TINY = 1e-30
+"""Is added to a divisor, which is 0 for a direction that is only noise."""
 
 
 class Sketch(NamedTuple):
-    """Of a movement: (probes, rows) and (probes, columns)."""
+    """Of the movements of n matrices: (n, probes, rows) and (n, probes, columns)."""
 
-    image: Floats
-    back: Floats
+    matrices: Sequence[MatrixPlace]
+    image: Array
+    back: Array
 
 
-class SingularDirections(NamedTuple):
-    """The movement is near `left.T @ right`. The strongest is first, and `left` is orthonormal."""
+class Found(NamedTuple):
+    """What a sketch has shown of one matrix; `probes` are the `last` of the next `probes_for`."""
 
-    left: Floats
-    right: Floats
+    product: Product
+    probes: Factor
 
 
 def probes_for(
@@ -53,51 +58,87 @@ def probes_for(
     return np.concatenate([kept, new])
 
 
-def directions_of(sketch: Sketch) -> SingularDirections | None:
-    """Return the singular directions within a sketch; None unless it is finite."""
-    image, back = sketch
-    gram = matmul(image, image.T)
-    if not np.isfinite(gram).all():
-        return None
-    axes, energies, _ = np.linalg.svd(gram)  # `eigh` wakes OpenBLAS's threads at lower ranks
-    is_real = energies > max(_NOISE * energies[0], 1e-20)
-    whitening = (axes[:, is_real] / np.sqrt(energies[is_real])).T
-    right = matmul(whitening, back)
-    gram = matmul(right, right.T)
-    if not np.isfinite(gram).all():
-        return None
-    rotation = np.linalg.svd(gram)[2]
-    return SingularDirections(matmul(matmul(rotation, whitening), image), matmul(rotation, right))
+def packed_bytes(products: Sequence[Product]) -> int:
+    """Estimate their size in an update."""
+    return round(BYTES_PER_VALUE * sum(one.left.size + one.right.size for one in products))
 
 
-def as_probes(directions: SingularDirections) -> Factor:
-    """Return the `last` of the next `probes_for`."""
-    right = directions.right
-    scale = _FACTOR_MAX / np.abs(right).max(1, keepdims=True, initial=1e-20)
-    probes: Factor = (right * scale).astype(np.int8)
-    return probes
+def batches(probes: Mapping[MatrixPlace, Factor], most: int) -> Iterator[list[list[MatrixPlace]]]:
+    """Yield the stacks to work on together, whose sketches have about `most` values."""
+    stacks: dict[tuple[int, ...], list[MatrixPlace]] = {}
+    values = 0
+    for matrix, own in probes.items():
+        if values and values + len(own) * matrix.sides > most:
+            yield list(stacks.values())
+            stacks, values = {}, 0
+        stacks.setdefault((matrix.rows, *own.shape), []).append(matrix)
+        values += len(own) * matrix.sides
+    if values:
+        yield list(stacks.values())
 
 
-def rounded(
-    matrix: MatrixPlace, directions: SingularDirections, rank: int, weight: float
-) -> Product:
-    """Return up to `rank` directions times a weight, without those that round to nothing."""
-    exact = directions.left[:rank]
-    left = np.rint(exact / _steps(exact)[:, None])
-    fit = _dots(left, exact) / _dots(left, left)  # by least squares
-    right = directions.right[:rank] * (np.float32(weight) * fit)[:, None]
-    steps = STEPS[np.searchsorted(STEPS[:-1], _steps(right))]
-    right = np.rint(right / steps[:, None]).clip(-_FACTOR_MAX, _FACTOR_MAX)
-    kept = right.any(1)
-    return Product(matrix, left.astype(np.int8)[kept], steps[kept], right.astype(np.int8)[kept])
+def strongest(sketches: Sequence[Sketch], weight: float, arrays: Arrays) -> Iterator[Found]:
+    """Yield the directions of each finite sketch times a weight; the host waits three times."""
+    matmul, put = arrays.matmul, arrays.put
+    whitenings, rights = [], []
+    firsts = arrays.get_all([matmul(one.image, one.image.mT) for one in sketches])
+    for sketch, grams in zip(sketches, firsts, strict=True):
+        whitenings.append(put(_whitening(grams)))
+        rights.append(matmul(whitenings[-1], sketch.back))
+    seconds = arrays.get_all([matmul(one, one.mT) for one in rights])
+    rounded: list[Array] = []
+    for sketch, whitening, right, grams in zip(sketches, whitenings, rights, seconds, strict=True):
+        rotation = put(np.linalg.svd(_finite_or_zeros(grams))[2])
+        # the movement is near `left.T @ right`; the strongest is first, and `left` is orthonormal
+        left, right = matmul(matmul(rotation, whitening), sketch.image), matmul(rotation, right)
+        rounded += *_rounded(left, right, weight, arrays), _as_probes(right, arrays)
+    stacks = batched(arrays.get_all(rounded), 4, strict=True)
+    for sketch, first, second, stack in zip(sketches, firsts, seconds, stacks, strict=True):
+        found = zip(sketch.matrices, *stack, strict=True)
+        for matrix, left, steps, right, probes in compress(
+            found, np.isfinite(first + second).all((1, 2))
+        ):
+            if not (kept := right.any(1)).all():  # others have rounded to nothing
+                left, steps, right = left[kept], steps[kept], right[kept]
+            yield Found(Product(matrix, left, steps, right), probes[probes.any(1)])
 
 
-def _steps(rows: Floats) -> Vector:
-    typical = np.sqrt(_dots(rows, rows) / rows.shape[1])
-    steps: Vector = np.maximum(typical, np.abs(rows).max(1) / _FACTOR_MAX)
-    return steps
+def _finite_or_zeros(grams: Floats) -> Floats:
+    is_finite = np.isfinite(grams)
+    return grams if is_finite.all() else np.where(is_finite.all((1, 2), keepdims=True), grams, 0)
 
 
-def _dots(a: Floats, b: Floats) -> Vector:
-    dots: Vector = np.einsum("ki,ki->k", a, b)
-    return dots
+def _whitening(grams: Floats) -> Floats:
+    """Return what makes each image orthonormal, with rows of zeros for what is only noise."""
+    # `eigh` wakes OpenBLAS's threads at lower ranks
+    axes, energies, _ = np.linalg.svd(_finite_or_zeros(grams))
+    is_real = energies > np.maximum(_NOISE * energies[:, :1], 1e-20)
+    whitening: Floats = (axes / np.sqrt(np.where(is_real, energies, np.inf))[:, None]).mT
+    return whitening
+
+
+def _as_probes(right: Array, arrays: Arrays) -> Array:
+    scale = _FACTOR_MAX / (arrays.xp.amax(abs(right), -1) + _TINY)
+    return arrays.cast(right * scale[..., None], arrays.xp.int8)
+
+
+def _rounded(left: Array, right: Array, weight: float, arrays: Arrays) -> tuple[Array, ...]:
+    """Return the factors and the steps of all but the spare directions."""
+    xp, exact = arrays.xp, left[:, :-_SPARE]
+    left = (exact / (_steps(exact, arrays) + _TINY)[..., None]).round()
+    fit = _dots(left, exact, arrays) / (_dots(left, left, arrays) + _TINY)  # by least squares
+    right = right[:, :-_SPARE] * (weight * fit)[..., None]
+    table = arrays.constant(STEPS)
+    steps = table[xp.searchsorted(table[:-1], _steps(right, arrays))]
+    right = (right / steps[..., None]).round().clip(-_FACTOR_MAX, _FACTOR_MAX)
+    return arrays.cast(left, xp.int8), steps, arrays.cast(right, xp.int8)
+
+
+def _steps(rows: Array, arrays: Arrays) -> Array:
+    xp = arrays.xp
+    typical = xp.sqrt(_dots(rows, rows, arrays) / rows.shape[-1])
+    return xp.maximum(typical, xp.amax(abs(rows), -1) / _FACTOR_MAX)
+
+
+def _dots(a: Array, b: Array, arrays: Arrays) -> Array:
+    return arrays.xp.einsum("nki,nki->nk", a, b)

@@ -3,6 +3,9 @@
 Updates are multiples of `UNIT`, and a weight is rounded to such a multiple when the first one
 reaches it. Below 4, float32 holds these sums exactly. A larger weight keeps what float32 rounds
 away in a *carry*. So the bits depend on which updates were added, and not on their order.
+
+So products may also wait. A member with a mirror on its accelerator reads no weight here, and lets
+the node add them in the background, with one pass for all that have piled up.
 """
 
 from __future__ import annotations
@@ -14,7 +17,14 @@ from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.core.parameters.matmul import matmul
-from p2pfl.epochs.rules.model.products import MATRICES_MAX, MatrixPlace, Product
+from p2pfl.epochs.rules.model.products import (
+    MATRICES_MAX,
+    RANK_MAX,
+    REACH_MAX,
+    MatrixPlace,
+    Product,
+    merged,
+)
 from p2pfl.epochs.rules.model.products import UNIT as UNIT
 
 WEIGHT_MAX = 2.0**25
@@ -22,6 +32,8 @@ WEIGHT_MAX = 2.0**25
 _AT_ONCE = 1 << 13
 """So many scattered weights stay in the cache between reading and writing."""
 _EXACT = 2**24 * UNIT
+_SLAB = 1 << 20
+"""Products that wait are added to so many values at a time, which takes a few milliseconds."""
 
 
 class Move(NamedTuple):
@@ -76,6 +88,18 @@ def on_grid(values: Vector) -> Vector:
     return units * np.float32(UNIT)
 
 
+class _Backlog(NamedTuple):
+    """The products that one slab has yet to get, and the sums of their ranks and reaches."""
+
+    products: tuple[Product, ...] = ()
+    rank: int = 0
+    reach: float = 0.0
+
+    def plus(self, product: Product, reach: float) -> _Backlog:
+        rank = self.rank + product.steps.size
+        return _Backlog((*self.products, product), rank, self.reach + reach)
+
+
 class CommonModel:
     """The sum of a run's updates.
 
@@ -90,22 +114,74 @@ class CommonModel:
         # No weight has moved further than this. It saves looking for large ones in every pass.
         self._travelled = 0.0
         self._small_until: dict[MatrixPlace, float] = {}
+        self._backlogs: dict[MatrixPlace, _Backlog] = {}
         if carry is not None and carry.size:
             self._carries()[np.abs(weights) >= _EXACT] = carry
 
-    def add(self, move: Move) -> None:
-        """Add values that are multiples of `UNIT`."""
+    def add(self, move: Move, *, may_wait: bool = False) -> None:
+        """Add values that are multiples of `UNIT`.
+
+        Args:
+            may_wait: its products are left to `catch_up`. Their matrices must be the layout's.
+        """
         for part in chunks(move.at.size, _AT_ONCE):
             self._add(Move(move.at[part], move.values[part]))
-        reaches = [product.reach for product in move.products]
-        self._travelled += float(np.abs(move.values).max(initial=0)) + max(reaches, default=0)
-        for product, reach in zip(move.products, reaches, strict=True):
-            if self._travelled < self._small_until.get(product.matrix, 0):
-                product.add_to(self.weights[product.matrix.span])
-            else:
-                self._add_product(product, reach)
+        self._travelled += float(np.abs(move.values).max(initial=0))
+        reaches = {product.matrix: product.reach for product in move.products}
+        if may_wait:
+            self._put_off(move.products, reaches)
+            return
+        self.settle()
+        self._travelled += max(reaches.values(), default=0)
+        for product in move.products:
+            self._add_product(product, reaches[product.matrix])
+
+    def _put_off(self, products: tuple[Product, ...], reaches: dict[MatrixPlace, float]) -> None:
+        slabs = [(slab, reaches[one.matrix]) for one in products for slab in one.slabs(_SLAB)]
+        for slab, reach in slabs:
+            # one product of them all must stay exact, and a node that cannot keep up must slow down
+            backlog = self._backlogs.get(slab.matrix, _Backlog()).plus(slab, reach)
+            if slab.matrix in self._backlogs and (
+                backlog.reach > REACH_MAX or backlog.rank > RANK_MAX
+            ):
+                self._add_backlog(slab.matrix)
+        self._travelled += max(reaches.values(), default=0)
+        for slab, reach in slabs:
+            backlog = self._backlogs.get(slab.matrix, _Backlog())
+            self._backlogs[slab.matrix] = backlog.plus(slab, reach)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the weights lack a `backlog`."""
+        return bool(self._backlogs)
+
+    @property
+    def backlog(self) -> Move:
+        """The products that wait."""
+        products = (product for one in self._backlogs.values() for product in one.products)
+        return NO_MOVE._replace(products=tuple(products))
+
+    def catch_up(self) -> None:
+        """Add the products of the slab that has waited longest; it needs `is_behind`."""
+        self._add_backlog(next(iter(self._backlogs)))
+
+    def settle(self) -> None:
+        """Add the whole backlog."""
+        while self.is_behind:
+            self.catch_up()
+
+    def _add_backlog(self, slab: MatrixPlace) -> None:
+        backlog = self._backlogs.pop(slab)
+        (product,) = merged(backlog.products)
+        self._add_product(product, backlog.reach)
 
     def _add_product(self, product: Product, reach: float) -> None:
+        if self._travelled < self._small_until.get(product.matrix, 0):
+            product.add_to(self.weights[product.matrix.span])
+        else:
+            self._add_with_care(product, reach)
+
+    def _add_with_care(self, product: Product, reach: float) -> None:
         """Add to a matrix that may be off the grid, or have large weights."""
         matrix, peak = product.matrix, 0.0
         small = _EXACT - reach  # a smaller weight cannot come to need a carry

@@ -50,9 +50,9 @@ class MatrixPlace(NamedTuple):
         """The values of one direction."""
         return self.rows + self.columns
 
-    def bands(self) -> Iterator[tuple[slice, slice]]:
-        """Yield a few rows at a time, and their places within the matrix."""
-        for rows in chunks(self.rows, max(CHUNK // self.columns // 16, 1) * 16):
+    def bands(self, size: int = CHUNK) -> Iterator[tuple[slice, slice]]:
+        """Yield rows of about so many values at a time, and their places within the matrix."""
+        for rows in chunks(self.rows, max(size // self.columns // 16, 1) * 16):
             yield rows, slice(rows.start * self.columns, rows.stop * self.columns)
 
 
@@ -81,6 +81,13 @@ class Product(NamedTuple):
             left, right = np.concatenate([left, 0 * left]), np.concatenate([right, right])
         for rows, at in self.matrix.bands():
             yield at, matmul(left.T[rows], right).reshape(-1)
+
+    def slabs(self, size: int) -> Iterator[Product]:
+        """Yield products for whole rows of about so many values, which together add the same."""
+        start, _, columns = self.matrix
+        for rows, at in self.matrix.bands(size):
+            place = MatrixPlace(start + at.start, rows.stop - rows.start, columns)
+            yield self._replace(matrix=place, left=self.left[:, rows])
 
     def add_to(self, values: Vector) -> None:
         """Change the flat values of its matrix."""

@@ -69,6 +69,7 @@ class CommonReplica:
     Attributes:
         origin, attempt, age, rollbacks, loaded: as in `History`.
         entries: by stream, of the newest update that was added.
+        model: their sum; its weights may lack a backlog of them.
         log: also has those that are `waiting`.
         limit: by stream, the last update that may be added for now; None if all may.
         notes: those that have arrived, with their authors, until the node takes them.
@@ -96,7 +97,7 @@ class CommonReplica:
         self.log = UpdateLog(history.entries, _LOG_SHARE * self.weights.nbytes)
         self.waiting.clear()
         self.limit: dict[Stream, int] | None = None
-        self._model = CommonModel(self.weights, carry)
+        self.model = CommonModel(self.weights, carry)
         self._averaging = AuthorSums()
 
     @property
@@ -150,14 +151,15 @@ class CommonReplica:
     def _is_allowed(self, change: Change) -> bool:
         return self.limit is None or change.entry.number <= self.limit.get(change.entry.stream, 0)
 
-    def add_next(self) -> Change:
-        """Add the oldest such update to the weights."""
+    def add_next(self, *, may_wait: bool = False) -> Change:
+        """Add the oldest such update to the model; see `CommonModel.add`."""
         at = next(at for at, one in enumerate(self.waiting) if self._is_allowed(one))
         change, size = self.waiting[at], self.weights.size
         del self.waiting[at]
-        self._model.add(change.move)
-        if change.statistics.size:
-            self._model.add(Move(np.arange(size - change.statistics.size, size), change.statistics))
+        self.model.add(change.move, may_wait=may_wait)
+        if (statistics := change.statistics).size:
+            places = np.arange(size - statistics.size, size)
+            self.model.add(Move(places, statistics), may_wait=may_wait)
         self.entries[change.entry.stream] = change.entry
         return change
 
@@ -180,10 +182,11 @@ class CommonReplica:
 
     def freezing(self, room: Vector) -> Generator[None, None, CommonSnapshot]:
         """Copy the model into (d,) float32, chunk by chunk; nothing may be added meanwhile."""
+        assert not self.model.is_behind
         history, carries = self.history, []
         for at in chunks(room.size):
             room[at] = self.weights[at]
-            carries.append(self._model.carry_of(at))
+            carries.append(self.model.carry_of(at))
             page_out(room)
             yield
         return CommonSnapshot(history, read_only(room), np.concatenate(carries))

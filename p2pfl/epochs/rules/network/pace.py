@@ -1,8 +1,8 @@
 """How often a member sends an update, and how large that is.
 
 One update is under way at a time, except to a far neighbour (`window.py`).
-The processor sets the period: sharing takes at most a fifth of
-it. The line sets the size: an update should reach the slowest neighbour within one period.
+The processor sets the period: sharing takes at most a fifth of the time in which the member could
+train. The line sets the size: an update should reach the slowest neighbour within one period.
 Beyond the size that costs little more than a pass, it grows only while the processor has room too.
 
 Each member sends to every other, so n members put n(n - 1) messages on a shared line in a period.
@@ -31,6 +31,8 @@ _LEAST_VALUES = 1 << 10
 """The headers of a call and its reply take about so many bytes; fewer would hardly shorten it."""
 _FILL = 0.7
 """Of a period, so that an update is usually there before the next is due."""
+_BESIDE_SHARE = 0.75
+"""Of the node's thread, while an accelerator trains; the rest is for answering in time."""
 _IDLE = 0.25
 """The processor has room while sharing takes under this part of its fifth."""
 _ALONE_SHARE, _ALONE_MIN_S = 0.02, 0.25
@@ -111,9 +113,15 @@ class UpdatePace:
         """Whether round trips have kept most updates waiting for over two periods."""
         return 2 * self._far > self._delivered
 
-    def on_update(self, now: float, cost_s: float, step_s: float, nbytes: int) -> None:
-        """Record an update, the processor time of sharing since the last, and the latest step."""
-        needed_s = cost_s / SHARE - cost_s
+    def on_update(
+        self, now: float, cost_s: float, step_s: float, nbytes: int, beside_s: float = 0.0
+    ) -> None:
+        """Record an update, the processor time of sharing since the last, and the latest step.
+
+        Args:
+            beside_s: further time of the node's, which holds up no step on an accelerator.
+        """
+        needed_s = max(cost_s / SHARE, beside_s / _BESIDE_SHARE) - cost_s
         pause_s = max(needed_s, self._least_s * self._crowding)
         self.due, self._period_s = now + pause_s, max(pause_s, step_s)
         self._step_s = step_s
