@@ -161,6 +161,8 @@ def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
     )
     if answer["locked_out"] and answer["run_members"]:
         yield _end_of_run(answer)
+    elif answer["locked_out"]:
+        yield "nobody waits for it; its classes are kept for a week, or until `p2pfl retire`"
 
 
 def _end_of_run(answer: Mapping[str, Any]) -> str:

@@ -45,9 +45,10 @@ async def test_watch_goes_on_under_the_new_key(devices, first):
         await until(lambda one: one.is_live and len(one.view.states) == 2)
         tag = (await devices.lock_out("anna", "laptop"))["tag"]
         assert (await until(lambda one: not one.is_live)).source == "the swarm has a new key"
-        view, source, _ = await until(lambda one: one.is_live)
-    assert source == f"following anna ({anna.address}), under the new key {tag}"
-    assert view.states[laptop.id] == "locked out"
+        _, source, _ = await until(lambda one: one.is_live)
+        assert source == f"following anna ({anna.address}), under the new key {tag}"
+        # a node caches its view for a moment
+        await until(lambda one: one.view.states[laptop.id] == "locked out")
 
 
 @pytest.mark.slow
