@@ -173,7 +173,7 @@ def test_a_closed_swarm_holds_no_copy_of_the_model_on_the_device(loops):
     def copies():
         gc.collect()
         tensors = (one for one in gc.get_objects() if type(one) is torch.Tensor)
-        return sum(one.device.type == NAME and one.numel() == 6 * 77 for one in tensors)
+        return sum(one.device.type == NAME and one.numel() in (6 * 77, 7 * 77) for one in tensors)
 
     def program(place):
         torch.manual_seed(0)
