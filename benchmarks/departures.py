@@ -1,6 +1,6 @@
 """How good is the model that nodes hand out while members are missing, without test data?
 
-    python benchmarks/departures.py                     all cases, about four minutes of CPU
+    python benchmarks/departures.py                     all cases, about a quarter of an hour of CPU
     python benchmarks/departures.py visitor --seeds 1
 
 The devices are those of the race's fleet "wifi". Figures are accuracies, averaged over the waking
@@ -28,19 +28,24 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Presence
 from p2pfl.sim.world import World
 
-SECONDS = 30
 LEARNING_RATE = 0.2
 SEEDS = range(301, 306)
 
 
 class Case(NamedTuple):
-    """`leaving` of the devices go for good after `at_s`; each sleeps for the share `away`."""
+    """`leaving` of the devices go for good after `at_s`; each sleeps for the share `away`.
+
+    Devices that `are_loops` state no classes and keep none, as a user's own training loop.
+    """
 
     devices: int
     leaving: int = 0
     at_s: float = 0.0
     says_goodbye: bool = True
     away: float = 0.0
+    seconds: float = 30
+    are_loops: bool = False
+    partition: str = "dirichlet:0.2"
 
 
 CASES = {
@@ -52,6 +57,15 @@ CASES = {
     "half-of-eight": Case(8, leaving=4, at_s=10),
     "four-sleep": Case(4, away=0.4),
     "sixteen-sleep": Case(16, away=0.4),
+    "early-of-two": Case(2, leaving=1, at_s=3),
+    "long-one-of-two": Case(2, leaving=1, at_s=10, seconds=120),
+    "long-one-of-three": Case(3, leaving=1, at_s=10, seconds=120),
+    "long-early-leaver": Case(4, leaving=1, at_s=4, seconds=120),
+    "long-half-of-eight": Case(8, leaving=4, at_s=10, seconds=120),
+    "loops": Case(3, leaving=1, at_s=10, are_loops=True),
+    "loop-visitor": Case(4, leaving=1, at_s=1, are_loops=True),
+    "long-loops": Case(3, leaving=1, at_s=10, seconds=120, are_loops=True),
+    "like-loops": Case(3, leaving=1, at_s=10, seconds=60, are_loops=True, partition="iid"),
 }
 
 
@@ -61,9 +75,12 @@ class _NoRecorder:
     def on_resume(self, place: int) -> None: ...
 
 
-def start(world: World, course: Course) -> None:
+def start(world: World, course: Course, case: Case) -> None:
     for host, device in zip(world.hosts, course.devices, strict=True):
         device.learner.evaluation_steps = None
+        if case.are_loops:
+            device.learner.is_loop, device.learner.class_rows = True, None
+            device.learner.cues = None  # a loop with cues waits for the end of its cycle itself
         host.up_bytes_per_s = host.down_bytes_per_s = device.bytes_per_s
         world.start(host)
         for begin, end in device.sleeps:
@@ -81,7 +98,9 @@ async def leave(world: World, case: Case) -> None:
 
 def run(case: Case, seed: int) -> list[float]:
     """Return the accuracies of the result, of the mean, and of the last mean of all."""
-    fleet = FLEETS["wifi"]._replace(seconds=SECONDS, devices=case.devices, away=case.away)
+    fleet = FLEETS["wifi"]._replace(
+        seconds=case.seconds, devices=case.devices, away=case.away, partition=case.partition
+    )
     course = Course(fleet, seed, LEARNING_RATE, DEBIAN_DATA)
     world = World(
         seed=seed,
@@ -94,9 +113,10 @@ def run(case: Case, seed: int) -> list[float]:
         recorder=_NoRecorder(),
     )
     samples = []
+    leaving_turn = round(len(course.moments) * case.at_s / case.seconds)
 
     async def script() -> None:
-        start(world, course)
+        start(world, course, case)
         members: set[int] = set()
         of_all: dict[int, Vector] = {}
         for turn, moment in enumerate(course.moments):
@@ -111,7 +131,7 @@ def run(case: Case, seed: int) -> list[float]:
                 shared = [of_all.get(place, mean) for place, mean in means.items()]
                 views = results, list(means.values()), shared
                 samples.append([course.accuracy(models, turn) for models in views])
-            if moment == case.at_s:
+            if turn + 1 == leaving_turn:
                 await leave(world, case)
 
     with one_thread():
