@@ -27,7 +27,7 @@ nav:
       - Your training loop: training-loop.md
       - A run by epochs: epochs.md
       - Decide together: together.md
-      - The end of a run, and which model you get: results.md
+      - Which model you get, and how a run ends: results.md
   - Operate:
       - Operate a swarm: operate.md
       - Deployment: deployment.md

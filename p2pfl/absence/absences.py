@@ -46,6 +46,8 @@ ABSENT_SHARE = 0.75
 _OUTNUMBERED = 2
 """And only if another has kept so many times its share, since classes that shrink alike do not push
 each other down."""
+_KEPT_SHARE_MAX = 0.5
+"""Of all classes; if a teacher has to keep more, the shared model is served."""
 _CLASSES, _AWAY = "classes", "away"
 _CLASSES_MAX = 1024
 _STATED_BYTES_MAX = 1 + 2 * _CLASSES_MAX
@@ -162,6 +164,8 @@ class Absences:
         classes &= _OUTNUMBERED * remaining <= remaining.max()
         if not of_away.any(axis=1).all():  # such a member may have any class that is not known here
             classes |= present == 0
+        if away:
+            self._shared.keeps_absent = self._are_kept(of_away, classes)
         self._note(dict(zip(away, of_away > 0, strict=True)), classes)
         may_need_one = bool((own <= (1 - ABSENT_SHARE) * (absent + present)).any())
         teachers = self._shared.teachers
@@ -170,6 +174,18 @@ class Absences:
         if stand_in is not None and stand_in.provenance.at != self._asked_for and may_ask:
             self._asked_for = stand_in.provenance.at
             self._spawn(handover.fetch_teacher(node, teachers, stand_in), name="teacher")
+
+    def _are_kept(self, of_away: NDArray[np.float64], classes: NDArray[np.bool_]) -> bool:
+        """Whether the mean holds what the absent knew, by the others' rows or by their teachers.
+
+        Kept classes fade where they are many, and at a node that is left alone.
+        """
+        record, layout = self._record, self._node.layout
+        if layout.trained_size < layout.size:  # running statistics shift to those who stay
+            return False
+        all_state = all(record.known[one].stated for one in record.present)
+        is_known = all_state and of_away.any(axis=1).all()
+        return bool(record.present and is_known and classes.mean() <= _KEPT_SHARE_MAX)
 
     def teacher_for(self, request: bytes) -> Checkpoint | None:
         """Answer a peer that asks for the teacher; that would reveal withheld classes."""

@@ -49,6 +49,9 @@ _SCAN_GAP_S = 0.01
 about a thousandth of that."""
 _IDLE_CYCLES = 3
 _CATCH_UP_SHARE = 0.1
+_YOUNG_MODELS, _SEASONED_MODELS = 1, 50
+"""In models that the estimate has seen. One that stayed young, as under a trickle of data, would
+lean towards the node's own data."""
 
 
 class SharedModel:
@@ -64,6 +67,8 @@ class SharedModel:
     Attributes:
         model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
+        keeps_absent: the mean is served all the same, since it keeps the classes of those who are
+            away (`absences.py`). That holds after their return too, until the next copy.
         contributors: for whom the shared model waits.
         teachers: has the earlier model that keeps the classes of absent members.
     """
@@ -85,6 +90,7 @@ class SharedModel:
             model = _without_weights(saved.provenance)
         self.model = model and in_scratch(model, node.scratch)
         self.outdated: Provenance | None = None
+        self.keeps_absent = saved.provenance.keeps_absent
         last = model.provenance.contributors if model else {}
         self.contributors = Contributors(self._record, last)
         self._told_idle: set[str] = set()
@@ -97,6 +103,7 @@ class SharedModel:
         self._lineage, self._observed_age = state.lineage, state.age
         self._lineage_of_model = state.lineage
         self._age_with_all = -1
+        self._data_age = state.new_data_age
         self._updated_at = clock()
         self._scan_due = -math.inf
         self.teachers = Teachers(node, keeper, self._copy_to_teach)
@@ -199,6 +206,7 @@ class SharedModel:
         # the last update, its exchange and a peer's goodbye can all fall between two roll calls
         awaited = contributors.awaited
         were_training = is_quorum(len(awaited & news.were_training), len(awaited))
+        self._hasten_after_new_data()
         contributors.observe(news.advances, news.now, news.idle)
         if were_training or contributors.are_training:
             self._age_with_all = age
@@ -217,6 +225,14 @@ class SharedModel:
             self.model = None  # a node that is left alone would never replace it
             contributors.regroup()
         self._lineage, self._observed_age = self._state.lineage, age
+
+    def _hasten_after_new_data(self) -> None:
+        """Make the estimate of the mean young again, or it would lag behind what they teach."""
+        state, mean = self._state, self._state.mean
+        has_news, self._data_age = state.new_data_age > self._data_age, state.new_data_age
+        if has_news and mean.models_seen >= _SEASONED_MODELS:
+            self._whole_at += _YOUNG_MODELS - mean.models_seen
+            mean.models_seen = _YOUNG_MODELS
 
     def _are_excluded(self, members: Collection[str]) -> bool:
         others = (node for node in members if node != self._node.id)
@@ -257,6 +273,7 @@ class SharedModel:
         else:
             self.model = _without_weights(provenance)
         self._is_together, self._lineage_of_model = True, lineage
+        self.keeps_absent &= bool(self._record.away)
         if before is None or self._is_written:  # no model of these contributors is on the disk
             self._keeper.make_history_due()
         self._is_written = False

@@ -97,11 +97,14 @@ class Serving:
 
     def weights(self, name: str | None, *, has_stopped: bool) -> dict[str, NDArray[Any]]:
         """See `RunningNode.weights`."""
+        # A program may publish these, and epsilon does not cover a choice by private test data.
+        if name is None and self.node.config.hides_test_results:
+            name = self.node.result(sealed=has_stopped).name
         return self.whole(self.served(has_stopped)[1] if name is None else self._find(name))
 
     def result(self, has_stopped: bool) -> Result:
         """Say which model the node chooses for its program."""
-        return self.node.result(sealed=has_stopped)
+        return self.node.result(sealed=has_stopped, private=True)
 
     def served(self, has_stopped: bool) -> tuple[str, Checkpoint]:
         """Return the model that the node chooses, with its name; it is no copy."""

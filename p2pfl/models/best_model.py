@@ -1,4 +1,7 @@
-"""Keeps the model that scores best on the node's test data, and warns when the score falls.
+"""Keeps the model that scores best on test data, and warns when the node's score falls.
+
+Where tasks gossip without an end, the members' pooled scores choose it (`early_stopping.py`).
+Elsewhere, and while too few members state a score, the node's own do.
 
 Two models are compared only on the same rows. So the best one is scored again after a start and
 whenever the test data change, and the alarm's figures move with that score. The new score goes into
@@ -18,7 +21,7 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.events import FALL
 from p2pfl.core.generations import generation_of
@@ -28,10 +31,11 @@ from p2pfl.core.results.node_state import Baseline
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.core.results.score import Score
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.models.early_stopping import EarlyStopping
 from p2pfl.models.score_watch import ScoreWatch, figure_of, least_fall, noise_of
 from p2pfl.models.trainers import Company
 from p2pfl.node.member_status import overloaded_members
-from p2pfl.node.result_store import ModelWriter, ResultStore
+from p2pfl.node.result_store import ModelWriter, ResultStore, in_scratch
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 
 if TYPE_CHECKING:
@@ -44,6 +48,12 @@ _DECIDING_ROWS = 4
 """No smaller lead in right answers is two standard errors, by McNemar's test."""
 
 
+class _Scored(NamedTuple):
+    model: Checkpoint
+    score: Score
+    found: Evaluation
+
+
 class BestModel:
     """Compares each evaluation of the present model with the best one so far.
 
@@ -54,6 +64,8 @@ class BestModel:
     Attributes:
         provenance: of the best model, with its newest score; None until one is kept.
         evaluation: of that model, if this process has measured it on the present test data.
+        held: that model itself, while it is served.
+        stopping: says whether it is served; None in a loop, and in a run with an end.
     """
 
     def __init__(
@@ -93,6 +105,11 @@ class BestModel:
         self._company = Company(self._company_of_best)
         last = self._previous or saved.score
         results.test_set = last.test_set if last else 0.0
+        learner = node.learner
+        is_endless = not (learner.is_loop or learner.plan is not None or node.config.stop.members)
+        self.stopping = EarlyStopping(node, saved, provenance) if is_endless else None
+        self.held: Checkpoint | None = None
+        self._candidate: _Scored | None = None
 
     def _resume(self, best: Provenance, score: Score, saved: Provenance) -> None:
         """After a crash, the best model's file can be newer or older than the checkpoint."""
@@ -120,6 +137,18 @@ class BestModel:
         """The warnings about the score, by kind; none while there is nothing to measure it on."""
         return self._watch.warnings if self._has_test_data else {}
 
+    def beats_present(self, *, private: bool = False) -> float | None:
+        """Return the best model's `at` if it is known to be better than the present one.
+
+        Args:
+            private: scores on private test data count too, so the answer must stay on the device.
+        """
+        best, stopping = self.provenance, self.stopping
+        if not (best and best.score and stopping and stopping.is_past_best and self._has_test_data):
+            return None
+        is_private = best.score.is_private or self._node.config.hides_test_results
+        return best.at if private or not is_private else None
+
     def baseline(self) -> Baseline | None:
         """Return what a checkpoint keeps, so that a restart continues the comparison."""
         best = self.provenance
@@ -135,15 +164,17 @@ class BestModel:
             self._watch.warnings.get(FALL, ""),
             self._present,
             tuple(sorted(self._company_of_best)),
+            is_current=self.stopping is not None and not self.stopping.is_outdated,
         )
 
     def begin_anew(self) -> None:
         """Note that the swarm starts again from the initial weights, which is no fall."""
         self._watch, self._is_outdated = ScoreWatch(), True
+        self._candidate = None
 
     def forget_present(self) -> None:
         """Note that the last evaluation is not of the node's present model."""
-        self._present = None
+        self._present = self._candidate = None
 
     def on_new_test_data(self) -> None:
         """Note that earlier scores are of other rows."""
@@ -178,6 +209,8 @@ class BestModel:
         is_same = before.test_set and _is_repeated(before, score)
         test_set = self._results.test_set = before.test_set if is_same else self._store.now()
         self._watch.move(before, score, self._narrow, found.narrow_accuracy)
+        if self.stopping is not None and not is_same:
+            self.stopping.on_new_test_data(before, score)
         if not (is_same or is_expected):
             self._changes_unannounced = True
             self._watch.forget_window()
@@ -196,6 +229,20 @@ class BestModel:
             pass  # there was no room for it
         return None
 
+    async def hold_if_served(self) -> None:
+        """Have the best model at hand while it is served, since its file may be thinned out."""
+        best = self.provenance
+        if best is None or self.beats_present(private=True) is None:
+            self.held = None
+        elif self.held is None or self.held.provenance.at != best.at:
+            model = await self._model(best)
+            is_pending = model is self._writer.pending.get(BEST)
+            self.held = (
+                model if model is None or is_pending else in_scratch(model, self._node.scratch)
+            )
+            if model is None:
+                self.provenance = self.evaluation = None
+
     def is_beaten_by(self, found: Evaluation) -> bool:
         """Whether a model with this evaluation is to be kept as the best; any thread may ask."""
         score = self._results.score_of(found)
@@ -206,11 +253,14 @@ class BestModel:
             return True
         if self._has_more_company(score, found, best):
             return True
-        is_partly_alone = self._company_of_best & self._company.unsettled
-        if is_partly_alone and not score.has_all_classes:
+        if self._may_lean(score):
             return False
         lead = self._lead_needed(best)
         return figure_of(score) > figure_of(best) + lead if lead > 0 else score.beats(best)
+
+    def _may_lean(self, score: Score) -> bool:
+        """Whether members are away, and these rows would reward a model for forgetting them."""
+        return bool(self._company_of_best & self._company.unsettled) and not score.has_all_classes
 
     def _has_more_company(self, score: Score, found: Evaluation, best: Score) -> bool:
         """Whether the present model has learnt from members that the best lacks, and is sound."""
@@ -275,17 +325,65 @@ class BestModel:
         if is_gossip:  # in other modes all members have trained every model
             self._company.observe(self._latest())
         is_best = has_weights and self.is_beaten_by(found)
+        is_continued = self._continues(score)
+        if self.stopping is not None and is_gossip and self._store.is_enabled:
+            present = self._scored(score, found, age, weights())
+            chosen = self._choose_pooled(self.stopping, present, is_best, is_continued)
+        else:
+            chosen = self._scored(score, found, age, weights()) if is_best else None
         self._warn(score, found, age)
         self._previous = self._present = replace(score, is_exact=False, age=age)
         self._has_new_rows = False
         is_restored, self._generation = generation_of(age) > self._generation, generation_of(age)
         self._has_fallen = FALL in self.warnings or (self._has_fallen and not is_restored)
-        if is_best:
-            self.provenance = replace(self._latest().of_model(MEAN), age=age, score=score)
-            self._writer.pending[BEST] = self._results.model(weights(), self.provenance)
-            self.evaluation, self._narrow = found, found.narrow_accuracy
-            self._chosen_with, self._has_fallen = score, False
+        if chosen is not None:
+            self.provenance, self._writer.pending[BEST] = chosen.model.provenance, chosen.model
+            self.held = None
+            self.evaluation, self._narrow = chosen.found, chosen.found.narrow_accuracy
+            self._chosen_with, self._has_fallen = chosen.score, False
             self._take_company()
+
+    def _scored(self, score: Score, found: Evaluation, age: int, weights: Vector) -> _Scored:
+        provenance = replace(self._latest().of_model(MEAN), age=age, score=score)
+        return _Scored(self._results.model(weights, provenance), score, found)
+
+    def _choose_pooled(
+        self, stopping: EarlyStopping, present: _Scored, is_own_best: bool, is_continued: bool
+    ) -> _Scored | None:
+        """Return the new best model by the members' scores, if any, and judge the present one."""
+        score, peers = present.score, stopping.of_peers()
+        best = self.provenance.score if self.provenance else None
+        stopping.on_evaluation(score, self.provenance, peers)
+        # The peers' scores arrive late, so they are nearer to the model of the evaluation before.
+        earlier, self._candidate = self._candidate, present if peers else None
+        judged = earlier if earlier and peers and earlier.score.is_comparable(score) else present
+        can_judge = stopping.can_judge(present.found, peers)
+        needs_company = stopping.is_outdated or not can_judge
+        if best is None or not is_continued:
+            chosen, is_current = present, best is None
+        elif needs_company and self._has_more_company(score, present.found, best):
+            chosen, is_current = present, not stopping.has_untested_data
+        elif not peers and self._has_too_few_rows(score, best):
+            chosen, is_current = None, False
+        elif can_judge and stopping.has_settled(peers):
+            chosen, is_current = present, True
+        elif can_judge:
+            is_gain = not self._may_lean(score) and stopping.takes_lead(judged.score, best, peers)
+            chosen, is_current = judged if is_gain else None, False
+        else:
+            chosen, is_current = present if is_own_best else None, False
+        if chosen is not None:
+            stopping.on_best(chosen.score, peers, is_current=is_current)
+        if can_judge and best is not None and chosen is not present:
+            stopping.judge(score, chosen.score if chosen else best, peers)
+        else:
+            stopping.stand_down()
+        return chosen
+
+    def _has_too_few_rows(self, score: Score, best: Score) -> bool:
+        """Whether the test data have shrunk so far that this score may beat the best by chance."""
+        has_shrunk = self._chosen_with is not None and best.samples < self._chosen_with.samples
+        return has_shrunk and figure_of(score) < figure_of(best) + self._lead_needed(best)
 
     def _take_company(self) -> None:
         """Members that sleep in turn stay in it, or each return would count as a newcomer."""
@@ -302,6 +400,7 @@ class BestModel:
         r2 = found.metrics.get("r2")
         narrow, momentum = found.narrow_accuracy, self._node.state.rule.momentum.factor
         overloaded = overloaded_members(self._node)
+        self._watch.is_past_best = self.stopping is not None and self.stopping.is_past_best
         self._watch.record(score, found.chance, age, changes, now, narrow, r2, momentum, overloaded)
         for kind, text in self.warnings.items():
             if kind not in known:

@@ -8,7 +8,7 @@ These are all the models that a node holds; only gossip has `shared` and `teache
     teacher    a mean from before a member left, and two copies for the next (`absence/teachers.py`)
     sealed     the last model that all sites have signed (`node/result_store.py`)
     proposed   those that the sites are about to sign (`results/copies.py`)
-    best       the best on its test data, on the disk (`best_model.py`)
+    best       the best on test data, on the disk (`best_model.py`)
     history    earlier ones, and the result of each run, on the disk
     replaced   those that a restore or a peer's model has replaced, on the disk (`replacements.py`)
     good       the last sound weights, in case training diverges (`gossip/training/rollback.py`)
@@ -16,20 +16,9 @@ These are all the models that a node holds; only gossip has `shared` and `teache
 Cycles, exchanges and the update rule also have working vectors, which `node/memory.py` counts.
 
 A running node *serves* the model of `choose(sealed=False)`: `node.model()` predicts with it, and
-its scores are shown. That is `mean` while all train, and always if the node keeps no models. While
-a tenth of the members or more are away (`node/members/record.py`), and so for any one of up to ten,
-it is `shared`, until one of these returns it to `mean`:
-
-- all have trained together again;
-- a member has trained on new data, unless the test data show that `mean` has forgotten more;
-- `mean` scores plainly better; if `best` does and `mean` has not kept up, `best` is served;
-- the node stops waiting: after a day, if the member is denied, revoked or retired, if it has hardly
-  trained, or if some devices always sleep while others return (`absence/contributors.py`).
-
-`choose` in `core/results/provenance.py` compares the scores. Exports take `sealed` first while that
-is current, so they may be older than what is served. The teacher is never served. It keeps the
-member's classes in `mean` for up to a week, and the status names the member if that does not cover
-all of them (`absence/absences.py`).
+its scores are shown. That is `mean`, unless an earlier model is known to be better, as `choose` in
+`core/results/provenance.py` says. Exports take `sealed` first while that is current, so they may be
+older than what is served. The teacher is never served.
 """
 
 from __future__ import annotations
@@ -56,7 +45,9 @@ from p2pfl.core.results.provenance import (
     Provenance,
     is_negligible,
 )
+from p2pfl.core.wire import Value
 from p2pfl.models.best_model import BestModel
+from p2pfl.models.held_out import STATUS_KEY
 from p2pfl.node.result import Result
 from p2pfl.node.result_store import ModelWriter, ResultStore
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
@@ -78,6 +69,7 @@ class Shared(Protocol):
 
     model: Checkpoint | None
     outdated: Provenance | None
+    keeps_absent: bool
 
     def company(self) -> tuple[Mapping[str, str], int]:
         """Return who last trained the node's weights together, and the steps taken since."""
@@ -143,6 +135,8 @@ class Keeper:
             provenance=best,
             saved=saved.provenance,
         )
+        if self.has_untrained_data:
+            self.on_new_data()
         self._shared_evaluated: tuple[float, Evaluation] | None = None
         self._listed: tuple[Provenance, Listing] | None = None
         self._history_age = node.state.age
@@ -181,6 +175,8 @@ class Keeper:
             new_data_age=self._state.new_data_age,
             own_score=self._scores[LATEST] if has_mean else None,
             is_of_gossip_loop=node.learner.is_loop and shared is not None,
+            keeps_absent=shared is not None and shared.keeps_absent,
+            beaten_by=self.best.beats_present(),
             node_state=NodeState(
                 data_mark=self._data_mark(),
                 retirements=tuple(record.retirements.values()),
@@ -215,11 +211,14 @@ class Keeper:
         """Whether the sealed model is from before most of the learning."""
         return self.sealed is not None and is_negligible(self.sealed.provenance, self.latest())
 
-    def choose(self, *, sealed: bool = True) -> Result:
+    def choose(self, *, sealed: bool = True, private: bool = False) -> Result:
         """Return the node's result; see `Node.result`."""
         shared = self._described_shared()
         stored = self._stored_seals() if sealed else Listing([])
-        choice = stored.choose(Unsealed(self.latest(), shared, self.best.provenance))
+        latest = self.latest()
+        if private:
+            latest = replace(latest, beaten_by=self.best.beats_present(private=True))
+        choice = stored.choose(Unsealed(latest, shared, self.best.provenance))
         return Result(*choice, partial(self._weights, choice.name))
 
     def to_seal(self, mean_has_all: bool) -> Result:
@@ -234,9 +233,10 @@ class Keeper:
         """
         record = self._node.member_record
         if (self._node.roll_call.idle() or record.lagging) and self._state.robust is None:
-            result = self.choose(sealed=False)
-            if result.name == SHARED and result.provenance.run == record.run:
-                return result
+            unkept = replace(self.latest(), keeps_absent=False)  # a seal claims to be of all
+            choice = Listing([]).choose(Unsealed(unkept, self._described_shared()))
+            if choice.name == SHARED and choice.provenance.run == record.run:
+                return Result(*choice, partial(self._weights, SHARED))
         latest = self.latest() if mean_has_all else self.latest().of_model(LATEST)
         choice = Listing([]).choose(Unsealed(latest))
         return Result(*choice, partial(self._weights, choice.name))
@@ -247,8 +247,8 @@ class Keeper:
         return (self._in_memory(name) or self.store.load(name)).weights
 
     def _in_memory(self, name: str) -> Checkpoint | None:
-        shared = self.shared_model
-        return {SEALED: self.sealed, SHARED: shared, BEST: self.writer.pending.get(BEST)}.get(name)
+        best = self.writer.pending.get(BEST) or self.best.held
+        return {SEALED: self.sealed, SHARED: self.shared_model, BEST: best}.get(name)
 
     def _stored_seals(self) -> Listing:
         """Those up to `sealed`; none if it has another layout, whose weights the node cannot use.
@@ -338,6 +338,8 @@ class Keeper:
     def on_new_data(self) -> None:
         """Note that this node has got training data which earlier models have not seen."""
         self.has_untrained_data = True
+        if self.best.stopping is not None:
+            self.best.stopping.on_new_data()
 
     def on_new_test_data(self) -> None:
         """Have the shared and the best model scored again."""
@@ -354,15 +356,15 @@ class Keeper:
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
     ) -> tuple[Evaluation, int, str] | None:
         """Return the evaluation, age and name of a kept model that is the result, but for seals."""
+        await self.best.hold_if_served()
         gossip, shared = self.shared, self.shared_model  # the choice may depend on its score
-        if not (gossip and shared) or self._node.learner.has_private or self.latest().is_shared:
-            return None
-        if self._evaluation_of(SHARED, shared.provenance) is None:
+        is_apart = not (self._node.learner.has_private or self.latest().is_shared)
+        if gossip and shared and is_apart and not self._evaluation_of(SHARED, shared.provenance):
             if (found := await evaluate(shared.weights)) is None:
                 return None
             self._shared_evaluated = shared.provenance.at, found
             gossip.on_evaluation(shared, found)
-        result = self.choose(sealed=False)
+        result = self.choose(sealed=False, private=True)  # private scores are not published
         found = self._evaluation_of(result.name, result.provenance)
         return None if found is None else (found, result.age, result.name)
 
@@ -371,6 +373,12 @@ class Keeper:
             return self.best.evaluation
         at, found = self._shared_evaluated or (None, None)
         return found if name == SHARED and at == model.at else None
+
+    def stated_fields(self) -> dict[str, Value]:
+        """Return the status fields by which members pool their scores."""
+        stopping = self.best.stopping
+        stated = stopping.stated if stopping and stopping.is_pooled else None
+        return {STATUS_KEY: list(stated)} if stated else {}
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score by kind; none if the test data are private."""
@@ -393,6 +401,8 @@ class Keeper:
 
     async def write_due(self) -> None:
         """Write what is to be kept, as far as the disk's wear allows."""
+        if self.best.stopping is not None:
+            self.best.stopping.tick(self.best.provenance)
         if not self.store.is_enabled:
             return
         now = self._node.clock()

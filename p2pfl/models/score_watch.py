@@ -57,10 +57,12 @@ class ScoreWatch:
 
     Attributes:
         warnings: a sentence for each of `FALL` and `CHANCE`, while it holds.
+        is_past_best: the node serves its best model in place of the one that is scored.
     """
 
     def __init__(self) -> None:
         self.warnings: dict[str, str] = {}
+        self.is_past_best = False
         self._window: deque[tuple[float, float, float]] = deque()  # time, figure, narrow figure
         self._peak = self._narrow_peak = -math.inf
         self._good_at = 0.0
@@ -182,6 +184,11 @@ class ScoreWatch:
                 what = f"the accuracy has fallen from {self._peak:.3f} to {level:.3f}"
             who = _suspects(changes, self._good_at, self._fell_at, now)
             advice = f"`p2pfl models` lists earlier models{self._likely_cause()}"
+            if self.is_past_best:
+                advice = (
+                    "the model overfits, or has learnt from wrong data, so this node serves 'best' "
+                    "for as long as that scores better"
+                )
             self.warnings[FALL] = f"{what}; {who}; {advice}"
 
     def _judge_chance(

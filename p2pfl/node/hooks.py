@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 
 from p2pfl.core.exchange.step_counts import StepCounts
 from p2pfl.core.results.provenance import Provenance
+from p2pfl.core.wire import Value
 from p2pfl.gossip.ports import Scoring
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.peers.rpc import Rider
@@ -174,7 +175,7 @@ class Keeping(Scoring, Protocol):
     def failure(self) -> str:
         """Why a model that waits in memory is not written; empty if no write of one has failed."""
 
-    def choose(self, *, sealed: bool = True) -> Result:
+    def choose(self, *, sealed: bool = True, private: bool = False) -> Result:
         """Return the node's result; see `Node.result`."""
 
     def model(self, name: str) -> Checkpoint | None:
@@ -182,6 +183,9 @@ class Keeping(Scoring, Protocol):
 
     def kept_at(self, name: str) -> float | None:
         """Return what changes when this name passes to another model; None if its model trains."""
+
+    def stated_fields(self) -> dict[str, Value]:
+        """Return the status fields by which members pool their scores."""
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score that members may read, by kind."""

@@ -317,7 +317,7 @@ def test_the_operator_sees_whose_classes_are_kept_until_the_member_is_denied(cap
         await asyncio.sleep(2)
         status = describe(a.node)
         (told,) = status["kept_classes"]
-        assert (told["name"], told["classes"], status["result"]["model"]) == ("c", [2], "shared")
+        assert (told["name"], told["classes"], status["result"]["model"]) == ("c", [2], "mean")
         assert told["since"].startswith("2023-11-14T22:13:2")
         assert told["text"] in format_status(status)
         assert caplog.messages.count(told["text"]) == 2  # once at a, and once at b
@@ -333,11 +333,10 @@ def test_the_operator_sees_whose_classes_are_kept_until_the_member_is_denied(cap
 
 def test_a_member_without_a_class_of_its_own_is_named_once_the_served_model_trains_on():
     async def story(world, a, b, c, d):
+        assert describe(a.node)["may_have_forgotten"] == []
         await world.stop(c)
         await asyncio.sleep(3)
-        assert describe(a.node)["may_have_forgotten"] == []
-        a.node.keeper.on_new_data()
-        await asyncio.sleep(1)
+        assert a.node.result().name == "mean"
         assert (kept(a), describe(a.node)["may_have_forgotten"]) == ([], ["c"])
 
     play(story, owner=np.arange(600) // 200)

@@ -128,7 +128,7 @@ CLAIMS = [
         """
         Measure: name value
         Receipt: loss scores
-        status: accuracy alarm own_accuracy scored_model serves test test_loss
+        status: accuracy alarm held_out own_accuracy scored_model serves test test_loss
         """,
     ),
     claim("number of test rows", "held-out rows", "Receipt: test_rows"),

@@ -213,4 +213,4 @@ def test_a_model_that_has_trained_on_without_a_member_says_whose_classes_it_may_
         await asyncio.sleep(2)
         assert await lacking(b) == [f"c ({gone[:8]})"]
 
-    play(story, seal=seal)
+    play(story, seal=seal, train={"keep_classes": False})  # so that an earlier model is served

@@ -391,7 +391,7 @@ async def test_the_best_is_scored_with_its_own_private_layers_and_on_a_dataset_t
     held[:] = rows(slice(100), noise=1.5)
     await device.spoil(after_s=14)
     assert device.has_fallen
-    assert describe(device.node)["accuracy"] < 0.3
+    assert describe(device.node)["own_accuracy"] < 0.3
     assert 0.5 < device.node.keeper.best.provenance.score.accuracy < 0.85
 
 

@@ -91,7 +91,7 @@ async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
 
 @virtual
 async def test_the_result_stays_the_mean_if_a_peer_leaves_after_the_last_update(swarm, tmp_path):
-    start(swarm, tmp_path, "a1", learner(range(5)))
+    start(swarm, tmp_path, "a1", learner(range(5))).learner.evaluation_steps = None
     start(swarm, tmp_path, "b2", learner(range(5, 10)))
     await asyncio.sleep(4)
     for name in ("b2", "a1"):

@@ -22,6 +22,7 @@ from tests.node.swarm import virtual
 
 X, Y = digits().train
 OLD, NINES = np.flatnonzero(Y < 9), np.flatnonzero(Y == 9)
+UNKEPT = {"keep_classes": False}
 ALL = {"a": "a", "b": "b"}
 
 
@@ -46,14 +47,15 @@ def recall(node):
 @virtual
 async def test_only_new_data_end_the_wait_for_an_absent_member(swarm, tmp_path, change):
     rows = {name: list(OLD[at::3]) for at, name in enumerate(["a1", "b2", "c3"])}
-    _, peer, _ = (start(swarm, tmp_path, name, learner(rows[name]), seal=True) for name in rows)
+    options = {"seal": True, "train": PACE | UNKEPT}
+    _, peer, _ = (start(swarm, tmp_path, name, learner(rows[name]), **options) for name in rows)
     await asyncio.sleep(10)
     await swarm.stop("c3")
     await asyncio.sleep(2)
     assert peer.result(sealed=False).name == "shared"
     if change == "arrive while off":
         await swarm.stop("a1")
-        start(swarm, tmp_path, "a1", learner([*rows["a1"], *NINES]), incarnation=2, seal=True)
+        start(swarm, tmp_path, "a1", learner([*rows["a1"], *NINES]), incarnation=2, **options)
     else:
         rows["a1"][-9:] = NINES if change == "arrive" else []
     await asyncio.sleep(10)
@@ -128,7 +130,7 @@ async def test_all_members_come_to_serve_new_data(swarm, tmp_path, members, has_
         transport.site = transport.address
         return transport
 
-    options = {"train": {"cycle_min_s": 0.5, "evaluate_every_s": 100.0}}
+    options = {"train": {"cycle_min_s": 0.5, "evaluate_every_s": 100.0} | UNKEPT}
     if has_relay:
         layout = learner(OLD).layout
         swarm.start("ff", NoData(opaque_layout(layout.digest, layout.size)))

@@ -5,8 +5,9 @@ most recently received first, each forwarded a few times (as in SWIM, section 4.
 quickwit-oss/chitchat). They are forwarded as opaque bytes, so a new key needs no change here and
 passes through nodes that do not know it.
 
-Status is not authenticated, and decides nothing but whether a slow member is waited for. A forged
-state lasts only while it is repeated: one written `_OVERRIDE_S` later replaces any version.
+Status is not authenticated. It decides only whether a slow member is waited for and, outside robust
+mode, whether the best model is served. A forged state lasts only while it is repeated: one written
+`_OVERRIDE_S` later replaces any version.
 
 Every node computes swarm-wide statistics from the states (`summary`). For the consensus distance, a
 state includes a sketch of the weights (`sketch.py`). Models move farther in a second than they

@@ -30,6 +30,7 @@ class Baseline:
         warning: about a fall that still lasts.
         present: the score of the node's present model, when it was last compared.
         company: the ids of those whose data it had learnt; p2pfl 0.15 did not store them.
+        is_current: it lacked nothing that the swarm had to learn; see `models/early_stopping.py`.
     """
 
     at: float
@@ -41,6 +42,7 @@ class Baseline:
     warning: str = ""
     present: Score | None = None
     company: tuple[str, ...] | None = None
+    is_current: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,10 +1,12 @@
 """Where a model comes from, and which of a node's models is the result of its swarm.
 
-A model that trains on after other members have stopped forgets what only they knew. So the result
-is the *sealed* model, which every site has signed. Without a current one, as beside training loops,
-it is the node's estimate of the swarm's *mean*. While members are missing, it is the mean that all
-last *shared*, unless a later one has plainly outgrown that, has learnt from new data, or cannot
-have forgotten anything since all have like data. The node's own model is the *latest*.
+The result is the *sealed* model, which every site has signed. Without a current one, it is the
+node's estimate of the swarm's *mean*, unless an earlier model is known to be better:
+
+    best      the members' held-out scores say so (`models/early_stopping.py`)
+    shared    a member is away whose knowledge nothing keeps; this is the last mean of all
+
+The node's own model is the *latest*.
 """
 
 from __future__ import annotations
@@ -130,6 +132,8 @@ class Provenance:
         new_data_age: the age at which a member last got new training data; 0 if none has.
         origin: in a checkpoint of gossip, its training; p2pfl 0.15 did not store it.
         has_like_data: in a shared model, its contributors had; see `absence/likeness.py`.
+        keeps_absent: those who have trained on keep the classes of all that are away.
+        beaten_by: the `at` of the best model, if public scores show that it is better.
         node_state: that of the node which took it, at that time.
     """
 
@@ -152,6 +156,8 @@ class Provenance:
     new_data_age: int = 0
     origin: Origin | None = field(default=None, kw_only=True)
     has_like_data: bool = field(default=False, kw_only=True)
+    keeps_absent: bool = field(default=False, kw_only=True)
+    beaten_by: float | None = field(default=None, kw_only=True)
     node_state: NodeState = field(default=NodeState(), kw_only=True)
 
     @property
@@ -259,24 +265,58 @@ def choose(
     sealed: Provenance | None,
 ) -> ModelChoice:
     """Say which of a run's models is the result; all ask through `Listing.choose`."""
-    if sealed is not None and _is_current(sealed, latest, shared):
-        return ModelChoice(SEALED, "the sites have signed it", sealed)
-    if shared is not None and generation_of(shared.age) < generation_of(latest.age):
-        shared = None  # a member has restored another model in its place
-    if shared is None or latest.is_churning or supersedes(latest, shared):
-        if latest.has_mean:
-            return ModelChoice(MEAN, "it is the swarm's present model", latest)
-        return ModelChoice(LATEST, "this node has no other current model", latest)
-    choice = _while_members_are_missing(latest, shared, best)
-    kept = choice.provenance
-    if kept is latest or not _lacks_new_data(kept, latest):
+    choice = _without_seal(latest, shared, best)
+    if sealed is None or not _is_current(sealed, latest, shared):
         return choice
-    if _has_forgotten(latest, kept):
-        reason = "members have stopped, and later models score worse in spite of their new data"
-        return choice._replace(reason=reason)
-    return ModelChoice(
-        latest.present, "it has learnt from new data while members are missing", latest
-    )
+    is_agreed = sealed.sealed is not None and sealed.sealed.is_agreed
+    if choice.name == BEST and not is_agreed:  # a swarm without an end seals whatever it has
+        return choice
+    return ModelChoice(SEALED, "the sites have signed it", sealed)
+
+
+def _without_seal(
+    latest: Provenance, shared: Provenance | None, best: Provenance | None
+) -> ModelChoice:
+    if best is not None and latest.beaten_by == best.at and not _is_replaced(best, latest):
+        choice = ModelChoice(BEST, "later models score worse on held-out data", best)
+    elif latest.has_mean:
+        choice = ModelChoice(MEAN, "it is the swarm's present model", latest)
+    else:
+        choice = ModelChoice(LATEST, "this node has no other current model", latest)
+    if shared is None or _is_replaced(shared, latest):
+        return choice
+    model = choice.provenance
+    if latest.is_churning or supersedes(latest, shared) or shared.beaten_by == model.at:
+        return choice
+    if reason := _why_not_shared(model if model.at > shared.at else latest, shared, latest):
+        return choice._replace(reason=reason) if model is latest else choice
+    reason = "members have stopped, and later models may forget what they knew"
+    return ModelChoice(SHARED, reason, shared)
+
+
+def _is_replaced(kept: Provenance, latest: Provenance) -> bool:
+    """Whether a member has restored another model since."""
+    return generation_of(kept.age) < generation_of(latest.age)
+
+
+def _why_not_shared(model: Provenance, shared: Provenance, latest: Provenance) -> str:
+    """Say why a model that has trained on without some members is served; empty if it is not.
+
+    Test data decide if they hold every class, since only those show what is forgotten.
+    """
+    gained, score = gain(model, shared) or 0.0, shared.score
+    is_scored_since = model.score is not None and (model.score.age or model.age) > shared.age
+    is_shown = score is not None and score.has_all_classes and is_scored_since
+    if is_shown and gained < -TOLERANCE:
+        return ""
+    is_proven = is_shown and score is not None and score.is_exact and gained > TOLERANCE
+    if is_proven or is_negligible(shared, model):
+        return "it has outgrown the last model of all members"
+    if _lacks_new_data(shared, latest):
+        return "it has learnt from new data while members are missing"
+    if shared.has_like_data and latest.has_drifted and gained >= -TOLERANCE:
+        return "the members that have stopped had like data"
+    return "it keeps the classes of the members that are missing" if latest.keeps_absent else ""
 
 
 def _lacks_new_data(kept: Provenance, latest: Provenance) -> bool:
@@ -284,39 +324,18 @@ def _lacks_new_data(kept: Provenance, latest: Provenance) -> bool:
     return latest.new_data_age > 0 and kept.age < latest.new_data_age + SETTLING_STEPS
 
 
-def _has_forgotten(latest: Provenance, kept: Provenance) -> bool:
-    """Whether test data of all classes show that the latest model has lost more than it gained."""
-    score = latest.score
-    if score is None or not score.has_all_classes or (score.age or latest.age) <= kept.age:
-        return False
-    return (gain(kept, latest) or 0.0) > TOLERANCE
-
-
-def _while_members_are_missing(
-    latest: Provenance, shared: Provenance, best: Provenance | None
-) -> ModelChoice:
-    if best is not None and best.at > shared.at and _is_proven_better(best, shared):
-        has_fallen = (gain(best, latest) or 0.0) > TOLERANCE
-        if has_fallen or not _is_proven_better(latest, shared):
-            return ModelChoice(BEST, "it scores better than the last model of all members", best)
-    if _is_proven_better(latest, shared) or is_negligible(shared, latest):
-        return ModelChoice(latest.present, "it has outgrown the last model of all members", latest)
-    if shared.has_like_data and latest.has_drifted and (gain(shared, latest) or 0.0) <= TOLERANCE:
-        return ModelChoice(latest.present, "the members that have stopped had like data", latest)
-    reason = "members have stopped, and later models may forget what they knew"
-    return ModelChoice(SHARED, reason, shared)
-
-
 def _is_current(sealed: Provenance, latest: Provenance, shared: Provenance | None) -> bool:
     """Whether a sealed model still stands for the swarm, which has not gone far beyond it."""
-    if generation_of(sealed.age) < generation_of(latest.age):
-        return False  # its user has restored another model
+    if _is_replaced(sealed, latest):
+        return False
     if sealed.sealed is not None and sealed.sealed.is_agreed:
         return True
     excluded = latest.node_state.excluded
     seal = sealed.sealed.seal if sealed.sealed and excluded else None
     if seal and latest.at > sealed.at and seal.candidate.roster.keys() & excluded:
         return False  # those who are left may be too few to make another
+    if latest.keeps_absent and latest.has_drifted:
+        return False  # no other can follow while members are away
     if sealed.age < latest.new_data_age or (latest.has_drifted and _lacks_new_data(sealed, latest)):
         return False
     shared = latest if latest.is_churning else shared
@@ -355,8 +374,10 @@ def is_negligible(shared: Provenance, later: Provenance, missing: float = 1.0) -
     """Whether the members that are gone did hardly any of the training, as if they only looked in.
 
     Args:
-        missing: their share of those who trained `shared`; above 0.
+        missing: their share of those who trained `shared`; above 0. It counts only while that
+            model has hardly begun to learn, since a later one may forget much of a trained one.
     """
+    missing = missing if steps_of(shared.age) < SETTLING_STEPS else 1.0
     if not is_behind(shared.age, later.age, NEGLIGIBLE_AGE / missing):
         return False
     gained = gain(later, shared)
@@ -371,13 +392,6 @@ def gain(model: Provenance, other: Provenance) -> float | None:
     if ours.accuracy is None or theirs.accuracy is None or not ours.is_comparable(theirs):
         return None
     return ours.accuracy - theirs.accuracy
-
-
-def _is_proven_better(later: Provenance, shared: Provenance) -> bool:
-    """Whether `later` is better on test data that would show if it had forgotten a class."""
-    if shared.score is None or not (shared.score.is_exact and shared.score.has_all_classes):
-        return False
-    return (gain(later, shared) or 0.0) > TOLERANCE
 
 
 def contributors_text(provenance: Provenance, most: int = 5) -> str:

@@ -210,6 +210,8 @@ class BetweenCycles:
         self.rest.wake(self.clock())
         if are_new and self.keeper is not None:
             self.keeper.on_new_data()
+            if self._scoring.due < math.inf:  # the next score decides which model is served
+                self._scoring.due = self._scoring.affordable_at
 
     def _note_refusal(self, why: str) -> None:
         self._fault_once("data", why and f"{why}; the previous data stay")

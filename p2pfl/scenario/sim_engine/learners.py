@@ -53,7 +53,7 @@ from p2pfl.sim.world import World
 NO_CLASSES = "task.partition is iid, since the task has no classes"
 COMMON_TARGET = "stop.target_accuracy goes by the common test set, which devices may not have"
 COMMON_CHOICE = (
-    "while members were missing, nodes chose their model by the common test set; devices that hold "
+    "nodes chose the model that they serve by the common test set; devices that hold "
     "out their own samples may serve a worse one"
 )
 

@@ -24,7 +24,7 @@ from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parts import Part
-from p2pfl.core.results.provenance import choose
+from p2pfl.core.results.provenance import BEST, choose
 from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
 from p2pfl.models.keeper import Keeper
@@ -373,6 +373,8 @@ class SimulatedStage(HostStage):
 def _chooses_by_score(node: Node) -> bool:
     """Whether a node would hand out another model if it had no test data."""
     keeper = node.keeper
+    if node.result(sealed=False).name == BEST:
+        return True
     if not isinstance(keeper, Keeper) or (shared := keeper.shared_model) is None:
         return False
     blind = choose(keeper.latest(), replace(shared.provenance, score=None), None, None)
