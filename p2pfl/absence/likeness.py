@@ -43,7 +43,7 @@ class Likeness:
         self._begin()
 
     def _begin(self) -> None:
-        self._first = self._state.weights.read()[self._places]
+        self._first = self._state.weights.at(self._places)
         self._own = np.zeros_like(self._first)
         self._state.updates_at = self._places, self._own
         self._lineage, self._mixes = self._state.lineage, self._state.mixes
@@ -56,7 +56,7 @@ class Likeness:
 
     def cosine(self) -> float:
         """Return that between the sum of the own updates and the model's whole movement."""
-        moved = self._state.weights.read()[self._places] - self._first
+        moved = self._state.weights.at(self._places) - self._first
         lengths = math.sqrt(squared(moved) * squared(self._own))
         return float(moved @ self._own) / lengths if lengths else 0.0
 

@@ -15,6 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum, auto
 
+import numpy as np
+from numpy.typing import NDArray
+
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.arrays import HOST, Array, Arrays, Placed
 from p2pfl.core.wire.messages import AGE_MAX
@@ -85,6 +88,11 @@ class Weights:
         The view may follow changes in place. It is the same object until the array is another one.
         """
         return self._placed.read()
+
+    def at(self, places: slice | NDArray[np.intp]) -> Vector:
+        """Return some of the values, which is cheap on a device too; copy what you want to keep."""
+        found: Vector = self.arrays.on_host(self._placed.values)[places]
+        return found
 
     def copy(self) -> Vector:
         """Return the values as they are now, (d,) float32."""

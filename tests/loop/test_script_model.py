@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from p2pfl.core.weights import Weights
+from p2pfl.core.weights import Cause, Weights
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
@@ -199,7 +199,7 @@ def test_only_a_module_is_changed_in_place_and_only_arrays_are_mixed(module, arr
 @pytest.mark.parametrize("is_final", [False, True])
 def test_arrays_are_shown_beside_the_own_until_gossip_is_closed(arrays, node, is_final):
     arrays.is_final = is_final
-    node.state.weights.move_to(vector(2))
+    node.state.weights.replace(vector(2), 0, Cause.CATCH_UP)
     assert arrays.sync({})["w"] == 2
     assert seen(arrays) == (Holds.OWN, 2 if is_final else 1, 10)
     assert show(arrays)["w"] == 7

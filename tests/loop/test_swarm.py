@@ -16,7 +16,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import p2pfl
-from p2pfl.core.weights import Weights
+from p2pfl.core.weights import Cause, Weights
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.learning.datasets import digits
 from p2pfl.loop.background.arrays import ArrayWeights
@@ -195,7 +195,7 @@ def test_reading_the_mixed_arrays_does_not_undo_the_mixing(is_catch_up):
     learner.advance(node, 1, None)
     x, node.mixes = np.add(x, 100, out=None if is_catch_up else x), 1
     if is_catch_up:
-        owner.move_to(x)
+        owner.replace(x, 0, Cause.CATCH_UP)
     own = weights.tree()
     learner._requests.put(None)
     learner.flush(node, 0)

@@ -124,9 +124,10 @@ class Download:
                 return True
             self._generation = generation_of(model.age)
             start, kept = self._next * unit_of(size), state.kept_share(model.age)
-            rest, own = weights[start:], state.weights.read()[start:]
+            rest = weights[start:]
             for at in chunks(model.payload.size):
-                rest[at] = caught_up(own[at], model.payload.values(at), kept)
+                own = state.weights.at(slice(start + at.start, start + at.stop))
+                rest[at] = caught_up(own, model.payload.values(at), kept)
                 await asyncio.sleep(0)
             if is_over := generation_of(state.age) != own_generation:
                 self.drop()  # what made it catch up no longer holds

@@ -287,8 +287,8 @@ class Trainer:
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
         if (watch := self._statistics) is not None:
-            x, moved = (state.arrays.on_host(one)[watch.span] for one in (state.x, delta))
-            watch.record(x, moved, update.steps)
+            moved = state.arrays.on_host(delta)[watch.span]
+            watch.record(state.weights.at(watch.span), moved, update.steps)
         if self.before_update is not None:
             await self.before_update()
         learning_rate = rule.factors.rate * update.learning_rate

@@ -69,7 +69,8 @@ class WorkingCopy:
 
     def load(self, mixed: GossipState) -> None:
         """Set z to x; requires that the node has all steps."""
-        lineage, x, self._origin, self._mixes = mixed.lineage, mixed.x, None, mixed.mixes
+        lineage, x = mixed.weights.lineage, mixed.weights.writable()
+        self._origin, self._mixes = None, mixed.mixes
         is_own = not (mixed.age or mixed.mixes)  # x is the model itself, rounded to float32
         if self._shares_base:
             self._start = mixed.rule.base
@@ -84,7 +85,7 @@ class WorkingCopy:
 
     def stems_from(self, mixed: GossipState) -> bool:
         """False if the node's weights were replaced since z was set, so that its steps are lost."""
-        return mixed.lineage == self._origin
+        return mixed.weights.lineage == self._origin
 
     def arrays(self) -> Arrays:
         """Return where the node is to compute; it asks while the model is lent."""
@@ -93,7 +94,7 @@ class WorkingCopy:
 
     def refresh(self, mixed: GossipState, has_changed: Callable[[slice], bool]) -> None:
         """Move z and `start` by what was mixed into x; the delta stays as it is."""
-        x, lineage = mixed.x, mixed.lineage
+        x, lineage = mixed.weights.writable(), mixed.weights.lineage
         if lineage != self._origin:
             return
         self._origin = None
@@ -150,7 +151,7 @@ class WorkingCopy:
     # --- giving a delta ---------------------------------------------------------------------------
 
     def _give(self, mixed: GossipState, *, is_alone: bool, keeps_own: bool) -> None:
-        lineage, x, start = mixed.lineage, mixed.weights.read(), self._start.weights
+        lineage, x, start = mixed.weights.lineage, mixed.weights.read(), self._start.weights
         is_current = is_alone and self.is_current(mixed)
         # the node has asked again, so it is done with the previous delta
         delta = self._delta = self._weights.read(self._delta)

@@ -94,8 +94,8 @@ class Checkpointer:
         """Write a checkpoint; return the bytes of the estimate and the learner's state in it."""
         if self.store is None:
             return 0
-        provenance = await self.provenance()
         try:
+            provenance = await self.provenance()
             saved = await self.complete(self._present(provenance, is_last=is_last))
             state_bytes = await self.executor(self._write, self.store, saved)
         except OSError as error:

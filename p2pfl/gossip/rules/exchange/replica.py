@@ -312,14 +312,14 @@ class Replica:
             return
         self.weights.on_written()
         rates = learning_rate * steps
-        before = None if self.updates_at is None else self._values()[self.updates_at[0]]
+        before = None if self.updates_at is None else self.weights.at(self.updates_at[0])
         update_norm = yield from self.rule.add(self.x, delta, rates, share, self.mixes)
         self.weights.on_written()
         if lineage != self.lineage:
             return
         if before is not None and self.updates_at is not None:
             places, total = self.updates_at
-            total += self._values()[places] - before
+            total += self.weights.at(places) - before
         if not self.is_giving_way:
             self.weights.age = min(self.age + steps, AGE_MAX)
         self.own_steps += steps
@@ -427,7 +427,7 @@ class Replica:
         lineage, fresh = self.lineage, HOST.empty(self.weights.size)
 
         def copy(at: slice) -> bool:
-            fresh[at] = caught_up(self._values()[at], model.values(at), kept)
+            fresh[at] = caught_up(self.weights.at(at), model.values(at), kept)
             return True
 
         def finalize(is_whole: bool) -> None:
