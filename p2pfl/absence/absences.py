@@ -284,7 +284,7 @@ class Absences:
         Members whose data were like the others' cannot be forgotten.
         """
         away = self._surely_away(self._record.away - self._protected)
-        if (shared := self._shared.model) and shared.provenance.has_like_data:
-            away = [one for one in away if one not in shared.provenance.contributors]
+        if (shared := self._shared.provenance) and shared.has_like_data:
+            away = [one for one in away if one not in shared.contributors]
         missed = (one for one in away if model.has_drifted or one not in model.contributors)
         return sorted({self._record.known[one].name for one in missed})

@@ -22,6 +22,7 @@ from p2pfl.absence.contributors import Contributors, is_quorum
 from p2pfl.absence.likeness import Likeness
 from p2pfl.absence.teachers import Teachers
 from p2pfl.core.generations import generation_of, is_behind
+from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.results.provenance import (
     DAY_S,
     HISTORY,
@@ -36,6 +37,7 @@ from p2pfl.node.mode_parts import TICK_S
 from p2pfl.node.result_store import in_scratch
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.runtime.work import frozen_copy
+from p2pfl.support.pages import page_out
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 
@@ -58,14 +60,14 @@ class SharedModel:
     """The last model that the whole swarm trained.
 
     Each copy is a new array that nobody changes. That of a large model lies in a scratch file,
-    which the next copy usually ends before the system has written it.
+    which the next copy usually ends before the system has written it. Where gossip computes on a
+    device, the copy stays there until its weights are asked for.
 
     Args:
         saved: the checkpoint that the node starts from.
         model: the shared model from before a restart.
 
     Attributes:
-        model: None until the swarm has trained together. It has no weights if no models are kept.
         outdated: describes the shared model that this process has given up, if any.
         keeps_absent: the mean is served all the same, since it keeps the classes of those who are
             away (`absences.py`). That holds after their return too, until the next copy.
@@ -88,7 +90,8 @@ class SharedModel:
         self._clock = clock
         if not store.is_enabled and saved.provenance.contributors:
             model = _without_weights(saved.provenance)
-        self.model = model and in_scratch(model, node.scratch)
+        self._model = model and in_scratch(model, node.scratch)
+        self._on_device: tuple[Arrays, Array] | None = None
         self.outdated: Provenance | None = None
         self.keeps_absent = saved.provenance.keeps_absent
         last = model.provenance.contributors if model else {}
@@ -115,11 +118,31 @@ class SharedModel:
             self._likeness = Likeness(node)
             node.rpc.riders.append(self._likeness)
 
+    @property
+    def model(self) -> Checkpoint | None:
+        """None until the swarm has trained together. It has no weights if no models are kept."""
+        if self._model is not None and self._on_device is not None:
+            weights = self._node.scratch(self._state.weights.nbytes).view(np.float32)
+            arrays, values = self._on_device
+            arrays.get_into(values, weights)
+            page_out(weights)
+            self.model = replace(self._model, weights=weights)
+        return self._model
+
+    @model.setter
+    def model(self, model: Checkpoint | None) -> None:
+        self._model, self._on_device = model, None
+
+    @property
+    def provenance(self) -> Provenance | None:
+        """That of `model`, whose weights may cost a download."""
+        return None if self._model is None else self._model.provenance
+
     def end(self) -> None:
         """Leave the model to the keeper to write, since the node turns to a run by epochs."""
         self._keeper.shared = self._node.roll_call.on_news = None
-        if self.model is not None and self._is_unwritten():
-            self._writer.pending[SHARED] = self.model
+        if self._is_unwritten() and (model := self.model) is not None:
+            self._writer.pending[SHARED] = model
         self.model = None
 
     async def tick(self) -> None:
@@ -163,7 +186,7 @@ class SharedModel:
         """
         if not self._learner.is_loop:
             return
-        shared = self.model
+        shared = self._model
         is_alone = self._clock() - self.contributors.peer_updated_at > DAY_S
         if shared is None or not (is_alone and self._is_overdue(shared)):
             self._late_updates = 0
@@ -179,20 +202,20 @@ class SharedModel:
 
     def company(self) -> tuple[Mapping[str, str], int]:
         """Return who last trained the node's weights together, and the steps taken since."""
-        if self.model is None:
+        if self._model is None:
             return self.contributors.last, 0
-        if generation_of(self.model.age) < generation_of(self._state.age):
+        if generation_of(self._model.age) < generation_of(self._state.age):
             return {}, 0  # they have trained the model that a restore has replaced
-        return self.model.provenance.contributors, self._steps_apart()
+        return self._model.provenance.contributors, self._steps_apart()
 
     def is_current(self) -> bool:
         """Return whether the swarm has taken no steps apart since `model`."""
-        return self.model is not None and not self._steps_apart()
+        return self._model is not None and not self._steps_apart()
 
     def _steps_apart(self) -> int:
-        if self.model is None:
+        if self._model is None:
             return 0
-        gap = abs(self._state.age - self.model.age)
+        gap = abs(self._state.age - self._model.age)
         state = self._state
         is_mixing = state.mean.is_current(state.age) or state.robust is not None
         # members that stop after they have mixed the last update have missed nothing
@@ -210,9 +233,9 @@ class SharedModel:
         contributors.observe(news.advances, news.now, news.idle)
         if were_training or contributors.are_training:
             self._age_with_all = age
-        shared = self.model
-        if shared is not None and record.has_grown and self._is_unwritten():
+        if record.has_grown and self._is_unwritten() and (shared := self.model) is not None:
             self._writer.pending.setdefault(HISTORY, shared)  # the newcomer may spoil the model
+        shared = self._model
         if shared is not None and self.contributors.last:
             is_replaced = self._lineage != self._state.lineage
             was_newcomer = is_replaced and is_behind(self._observed_age, age, _CATCH_UP_SHARE)
@@ -260,18 +283,23 @@ class SharedModel:
 
     async def _copy(self) -> None:
         state = self._state
-        before, lineage = self.model, state.lineage
+        before, lineage = self._model, state.lineage
         provenance = replace(
             self._keeper.latest().of_model(MEAN),
             contributors=self.contributors.last,
             steps_apart=0,
             has_like_data=bool(self._likeness and self._likeness.are_alike(self.contributors.last)),
         )
-        if self._store.is_enabled:
+        if not self._store.is_enabled:
+            self.model = _without_weights(provenance)
+        elif (arrays := state.arrays) is HOST:
             weights = await frozen_copy(state.swarm_model(), self._node.scratch)
             self.model = self._results.model(weights, provenance)
         else:
-            self.model = _without_weights(provenance)
+            self.model = self._results.model(HOST.empty(0), provenance)
+            with arrays.working():
+                values = state.mean.values if state.has_mean else state.x
+                self._on_device = arrays, arrays.copy(values)
         self._is_together, self._lineage_of_model = True, lineage
         self.keeps_absent &= bool(self._record.away)
         if before is None or self._is_written:  # no model of these contributors is on the disk
@@ -280,7 +308,7 @@ class SharedModel:
 
     def on_evaluation(self, model: Checkpoint, found: Evaluation) -> None:
         """Take an evaluation of what was `model`."""
-        if model is self.model and (score := self._results.score_of(found)):
+        if model is self._model and (score := self._results.score_of(found)):
             self.model = replace(model, provenance=replace(model.provenance, score=score))
             self._is_written = False
 
@@ -289,10 +317,9 @@ class SharedModel:
 
     async def write(self) -> None:
         """Write the shared model, unless it is on the disk already."""
-        shared = self.model
-        if shared is None or not self._is_unwritten():
+        if not self._is_unwritten() or (shared := self.model) is None:
             return
-        if await self._writer.write(shared, SHARED) and shared is self.model:
+        if await self._writer.write(shared, SHARED) and shared is self._model:
             self._is_written = True
 
     async def write_due(self) -> None:

@@ -89,6 +89,10 @@ class Weights:
         """
         return self._placed.read()
 
+    def is_view(self, values: Vector) -> bool:
+        """Whether these are what `read` returns."""
+        return values is self._placed.view
+
     def at(self, places: slice | NDArray[np.intp]) -> Vector:
         """Return some of the values, which is cheap on a device too; copy what you want to keep."""
         found: Vector = self.arrays.on_host(self._placed.values)[places]

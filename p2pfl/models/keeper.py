@@ -71,6 +71,10 @@ class Shared(Protocol):
     outdated: Provenance | None
     keeps_absent: bool
 
+    @property
+    def provenance(self) -> Provenance | None:
+        """That of `model`, whose weights may cost a download."""
+
     def company(self) -> tuple[Mapping[str, str], int]:
         """Return who last trained the node's weights together, and the steps taken since."""
 
@@ -205,7 +209,7 @@ class Keeper:
         return f"{learner.samples} {learner.data_digest[:_DIGEST_DIGITS]}"
 
     def _described_shared(self) -> Provenance | None:
-        return model.provenance if (model := self.shared_model) else None
+        return self.shared.provenance if self.shared and self.store.is_enabled else None
 
     def has_outgrown_seal(self) -> bool:
         """Whether the sealed model is from before most of the learning."""
@@ -248,7 +252,7 @@ class Keeper:
 
     def _in_memory(self, name: str) -> Checkpoint | None:
         best = self.writer.pending.get(BEST) or self.best.held
-        return {SEALED: self.sealed, SHARED: self.shared_model, BEST: best}.get(name)
+        return self.shared_model if name == SHARED else {SEALED: self.sealed, BEST: best}.get(name)
 
     def _stored_seals(self) -> Listing:
         """Those up to `sealed`; none if it has another layout, whose weights the node cannot use.
@@ -265,7 +269,7 @@ class Keeper:
 
     def has(self, choice: str | None) -> bool:
         """Whether there is a model of this name yet."""
-        kept = {SHARED: self._in_memory(SHARED), BEST: self.best.provenance}
+        kept = {SHARED: self._described_shared(), BEST: self.best.provenance}
         return kept.get(choice or "", True) is not None
 
     def model(self, name: str) -> Checkpoint | None:
@@ -357,9 +361,10 @@ class Keeper:
     ) -> tuple[Evaluation, int, str] | None:
         """Return the evaluation, age and name of a kept model that is the result, but for seals."""
         await self.best.hold_if_served()
-        gossip, shared = self.shared, self.shared_model  # the choice may depend on its score
         is_apart = not (self._node.learner.has_private or self.latest().is_shared)
-        if gossip and shared and is_apart and not self._evaluation_of(SHARED, shared.provenance):
+        # the choice may depend on its score
+        gossip, shared = self.shared, self.shared_model if is_apart else None
+        if gossip and shared and not self._evaluation_of(SHARED, shared.provenance):
             if (found := await evaluate(shared.weights)) is None:
                 return None
             self._shared_evaluated = shared.provenance.at, found

@@ -178,12 +178,13 @@ class Placed:
 
     Attributes:
         values: to be changed in place; `on_written` must follow.
+        view: what `read` returns, which may be out of date until then.
     """
 
     def __init__(self, values: Vector, arrays: Arrays = HOST, there: Array = None) -> None:
         self.arrays = arrays
         self.values: Array = arrays.put(values) if there is None else there
-        self._on_host, self._view = values, read_only(values)
+        self._on_host, self.view = values, read_only(values)
         self._written = self._read = 0
 
     @classmethod
@@ -204,7 +205,7 @@ class Placed:
         if self.arrays is not HOST and (written := self._written) != self._read:
             self.arrays.get_into(self.values, self._on_host)
             self._read = written
-        return self._view
+        return self.view
 
     def placed_on(self, arrays: Arrays) -> Placed:
         """Return the same values elsewhere, in place of these."""

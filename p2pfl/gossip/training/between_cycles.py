@@ -112,7 +112,7 @@ class BetweenCycles:
         """Score the model that users get, and now and then the node's own."""
         state, keeper, age = self.state, self.keeper, self.state.age
         present = keeper.present() if keeper else state.swarm_model()
-        name = LATEST if present is state.weights.read() else MEAN
+        name = LATEST if state.weights.is_view(present) else MEAN
         weights = await frozen_copy(present, self.scratch)  # it may be kept as the best
         if (found := await self._measure(weights)) is None:
             return

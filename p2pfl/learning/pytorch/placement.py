@@ -14,8 +14,9 @@ from p2pfl.learning.pytorch.device_arrays import DeviceArrays
 
 log = logging.getLogger(__name__)
 
-_KEPT_BYTES = 22
-"""For each weight: x, the base, the mean, the momentum, flows in 16 bits, and a task's update."""
+_KEPT_BYTES = 26
+"""For each weight: x, the base, the momentum, the mean and its shared copy, a task's update, and
+flows in 16 bits."""
 _WORK_BYTES = 24
 """For each value of a batch."""
 _MARGIN = 2

@@ -291,7 +291,7 @@ class GossipLoop(Loop):
         shared = self._keeper.shared
         if (
             shared is not None
-            and shared.model is None
+            and shared.provenance is None
             and (given_up := shared.outdated)
             and given_up.age != self._told_of_age
         ):

@@ -70,6 +70,11 @@ class SwarmMean:
         """m, as `Weights.read` gives x; None unless it `exists`."""
         return None if self._placed is None else self._placed.read()
 
+    @property
+    def values(self) -> Array:
+        """m where it lies, as `Weights.writable` gives x; None unless it `exists`."""
+        return None if self._placed is None else self._placed.values
+
     def place_on(self, arrays: Arrays) -> None:
         """Move to these arrays, with x."""
         if self._placed is not None:
