@@ -67,7 +67,7 @@ class DeskRoute:
             kind, question = await _read(request)
             if kind not in (MODELS, COST_REQUEST) and not self._is_guarded:
                 who = self._name_of(caller) or request.remote
-                asked = one_line(f"{who} asks: {kind.removesuffix('-request')} {question}")
+                asked = one_line(f"{who} asks: {kind.removesuffix('-request')} {question}".strip())
                 log.info("%s", asked)
                 self._node.recorder.notice("desk", asked)
             response = web.StreamResponse()

@@ -79,3 +79,5 @@ def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:
         answer = {**answer, "unable": []}
     so = "so the rate stays as it is at {}; upgrade p2pfl there, or restart with --learning-rate"
     yield from unreached(answer, so, "an earlier release or another mode")
+    if answer["keeping_own"] or answer["unable"]:
+        yield "a member that keeps a much higher rate pulls the model towards its own data"

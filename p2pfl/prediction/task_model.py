@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from dataclasses import replace
 from functools import partial
@@ -27,6 +28,7 @@ from p2pfl.prediction.following import POLL_S, Following, Served, ServedChoice, 
 from p2pfl.product_loader import SPEC_FACT
 from p2pfl.saved_models import read_model
 from p2pfl.storage import privacy_mark, state_files
+from p2pfl.storage.checkpoint_file import LACKS_LOCAL
 from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.text import printable
 
@@ -138,7 +140,23 @@ class _Builder:
         if not is_finite(weights):
             raise StateError(f"{self._path} is damaged: it has weights that are not finite")
         content = b"".join(np.ascontiguousarray(arrays[name]).data for name in sorted(arrays))
-        return Served(self._make(arrays), saved, id_of(saved, content))
+        predictor = self._make(arrays)
+        self._check_whole(saved, predictor)
+        return Served(predictor, saved, id_of(saved, content))
+
+    def _check_whole(self, saved: SavedModel, predictor: Predictor) -> None:
+        """The task rebuilds a constant buffer, but would leave a local layer untrained."""
+        if not (lacking := saved.about.get(LACKS_LOCAL)) or predictor.module is None:
+            return
+        trained = [name for name, _ in predictor.module.named_parameters()]
+        trained += [
+            name for name, _ in predictor.module.named_buffers() if ".running_" in f".{name}"
+        ]
+        if name := next((one for one in trained if json.dumps(one) in lacking), None):
+            raise ConfigError(
+                f"{self._path} lacks '{name}', which is local and has stayed on its device; "
+                "export the model there"
+            )
 
     def _build(self, saved: SavedModel) -> None:
         about = saved.about

@@ -61,6 +61,8 @@ MODELS = "models"
 """The folder of kept models; see `kept_models.py`."""
 KEPT_AS = "kept_as"
 CHOSEN_AS = "chosen_as"
+LACKS_LOCAL = "lacks_local"
+"""In a model that a desk has fetched: as JSON, the names of the arrays that stayed behind."""
 FORMAT = "p2pfl-checkpoint-1"
 METADATA = "__metadata__"  # the one name that safetensors itself reserves
 RESERVED = "p2pfl:"  # prefix of tensors that are not parameters

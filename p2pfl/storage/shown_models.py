@@ -1,13 +1,14 @@
 """What a desk gets of a node's models, which is no more than its members are told anyway.
 
 A model leaves the device with its shared weights alone: without local layers, frozen weights, the
-optimizer's state, addresses, or marks of the data. A node with private scores shows none, nor a
-model that they have picked, and the result is chosen among what is left. A node with privacy shows
-no kept model from before that.
+optimizer's state or rate, addresses, or marks of the data. A node with private scores shows none,
+nor a model that they have picked, and the result is chosen among what is left. A node with privacy
+shows no kept model from before that.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -22,7 +23,7 @@ from p2pfl.core.results.provenance import BEST, LATEST, Provenance
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import MODEL, TIED, Checkpoint
 from p2pfl.storage import checkpoint_file, privacy_mark, provenance_text
-from p2pfl.storage.checkpoint_file import KEPT_AS, MODELS, NEWEST, CheckpointFile
+from p2pfl.storage.checkpoint_file import KEPT_AS, LACKS_LOCAL, MODELS, NEWEST, CheckpointFile
 from p2pfl.storage.kept_models import list_models
 
 _ID = re.compile(r"[0-9A-Za-z_-]{1,64}")
@@ -39,6 +40,7 @@ _WITHOUT_SCORES = [
     "has_mean",
     "is_of_gossip_loop",
     "new_data_age",
+    "keeps_absent",
 ]
 """The fields of a provenance that no private score has had a say in."""
 
@@ -161,6 +163,10 @@ def _outgoing(found: CheckpointFile, listed: Listed, name: str, *, is_table: boo
     model = Checkpoint(weights, None, None, *counts, learner=sent, provenance=listed.provenance)
     names = [key.removeprefix(MODEL) for key in local if not key.endswith(_BATCH_COUNTER)]
     more = {} if listed.reason == LATEST else {KEPT_AS: listed.reason}
+    if names:
+        more[LACKS_LOCAL] = json.dumps(names)
+    about = {key: text for key, text in found.about.items() if key != "rates"}
+    found = replace(found, about=about)
     return ShownModel({"name": name, "id": listed.id, "local": names}, found.chunks_as(model, more))
 
 

@@ -12,9 +12,11 @@ import aiohttp
 import numpy as np
 import pytest
 
+import p2pfl
 from p2pfl.access.desk import desks, take_seat
 from p2pfl.access.ring import Ring
 from p2pfl.cli import resolve, watch
+from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.transport.desk_request import DESK_PATH
 from tests.access.devices import KEY, come_true, names
@@ -28,6 +30,11 @@ from p2pfl.learning.numpy_learner import MLP
 def model(): return MLP(64, 10)
 def train_data(): return digits().train
 def test_data(): return digits().test
+"""
+WITH_OWN_HEAD = """
+from torch import nn
+def model(): return nn.Sequential(nn.Linear(64, 8), nn.Linear(8, 10))
+def shared(name): return name.startswith("0.")
 """
 
 
@@ -153,7 +160,7 @@ async def test_a_desk_carries_no_change_of_a_thief_to_a_member(devices):
 
 async def test_only_who_could_be_a_member_may_ask_and_no_guarded_node_answers(devices, tmp_path):
     anna = await devices.start("anna")
-    robust = await devices.start("robust", fault_model="byzantine", swarm="other")
+    await devices.start("robust", fault_model="byzantine", swarm="other")
 
     async def status_of(credentials, body, **headers):
         url, tls = f"https://{anna.address}{DESK_PATH}", credentials.client_context()
@@ -173,7 +180,9 @@ async def test_only_who_could_be_a_member_may_ask_and_no_guarded_node_answers(de
     anna.node.trust.shut_out(member.node)
     assert await status_of(member, models) == 403
     key = "--key-file", written(tmp_path / "key", KEY.text)
-    assert "takes no command from another" in await refused("models", robust.address, *key)
+    said = await seat(devices, "robust")
+    assert "1 node" in said and "lock-out" not in said
+    assert "takes no command from another" in await refused("models", "robust")
     with patch.object(anna.node.throttle, "can_afford", return_value=False):
         assert "data plan has no room" in await refused("export", anna.address, "m.npz", *key)
 
@@ -182,10 +191,24 @@ async def test_a_damaged_file_is_named_and_a_namesake_of_this_device_is_not_take
     anna = await devices.start("anna", on="anna")
     await typed("watch", anna.address, "--join", devices.paths["anna"] / "invitation", "--once")
     with at("office"):
-        trial = await devices._start("trial", (), {"state_dir": "anna", "swarm": "trial"})
+        trial = await devices._start("trial", (), {"state_dir": "anna", "key": None})
         await trial.stop()
         (office,) = desks()
     assert "both a node of this device and a member" in await refused("export", "anna", "m.npz")
     with at("office"):
         written(office.file, "{}")
         assert desks() == [] and "is damaged" in caplog.text
+
+
+async def test_local_layers_stay_behind_and_the_export_does_not_predict_without_them(
+    devices, tmp_path
+):
+    pytest.importorskip("torch", reason="torch is missing")
+    task = written(tmp_path / "a.py", TASK + WITH_OWN_HEAD)
+    anna = await devices.start("anna", task=task)
+    key = "--key-file", written(tmp_path / "key", KEY.text)
+    said = await typed("export", anna.address, "m.npz", "--model", "latest", *key)
+    assert "local values stay on its device (1.weight, 1.bias)" in said
+    assert list(arrays("m.npz")) == ["0.weight", "0.bias"]
+    with pytest.raises(ConfigError, match=r"lacks '1\.weight', which is local"):
+        p2pfl.load("m.npz", task=task)

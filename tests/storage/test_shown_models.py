@@ -27,7 +27,7 @@ def keep(folder, at, reason=None, *, mark="none", is_private=False):
     provenance = Provenance(at, 500, score=score, own_score=score, has_mean=True, node_state=state)
     learner = dict.fromkeys((f"{MODEL}head", f"{OPTIMIZER}m", PROGRESS), ONES)
     saved = Checkpoint(ONES, None, None, 500, 1, 1, {"a" * 32: "10.0.0.7:1"}, learner=learner)
-    saved = replace(saved, mean=2 * ONES, provenance=provenance)
+    saved = replace(saved, mean=2 * ONES, provenance=provenance, rates=(0.0777, 1.0))
     files = ModelDirectory(
         folder, Checkpoints(folder, LAYOUT, swarm="s", node="n", incarnation=1, privacy=mark)
     )
@@ -47,7 +47,7 @@ def test_a_model_leaves_with_its_shared_weights_alone(tmp_path, choice, value):
     saved = checkpoint_file.read(file).saved
     assert (saved.weights.tolist(), saved.mean, saved.learner) == ([value] * 3, None, {})
     assert description["local"] == ["head"] and saved.provenance.score.accuracy == 0.4321
-    for secret in "secret", "10.0.0.7":
+    for secret in "secret", "10.0.0.7", "0.0777":
         assert secret.encode() not in file.read_bytes() and secret not in str(shown.entries())
 
 
