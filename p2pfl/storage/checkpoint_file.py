@@ -8,8 +8,9 @@
 
 The two most recent checkpoints are kept, and one of them is valid at every instant. A checksum
 (BLAKE2b, RFC 7693: fast without special instructions) covers the whole file; it is stored at a
-fixed offset and computed with zeros in its place. Vectors are read and written in chunks, without a
-copy of the model.
+fixed offset and computed with zeros in its place. A large model's files in the state directory have
+BLAKE3 instead, under that name, since hashing would take most of the time of writing them. Vectors
+are read and written in chunks, without a copy of the model.
 
 The format is https://github.com/huggingface/safetensors.
 """
@@ -32,6 +33,7 @@ from threading import Lock
 from typing import Any, BinaryIO
 
 import numpy as np
+from blake3 import blake3
 from numpy.typing import NDArray
 from pydantic_core import from_json
 
@@ -69,14 +71,16 @@ RESERVED = "p2pfl:"  # prefix of tensors that are not parameters
 HEADER_BYTES_MAX = 100_000_000
 """The limit of the safetensors library; a longer header is rejected unread."""
 
-_HEADER_PREFIX = b'{"__metadata__":{"blake2b":"'
+_HASHES: dict[str, Callable[[], Any]] = {
+    "blake2b": lambda: blake2b(digest_size=16),
+    "blake3": blake3,
+}
 _ZERO_CHECKSUM = b"0" * 32
-_CHECKSUM_SLICE = slice(8 + len(_HEADER_PREFIX), 8 + len(_HEADER_PREFIX) + len(_ZERO_CHECKSUM))
 _COUNTS = ("age", "own_steps", "cycles")
-_REQUIRED = {"blake2b", "format", "swarm", "layout", *_COUNTS}
+_REQUIRED = {"format", "swarm", "layout", *_COUNTS}
 _NO_FACTS = {*_REQUIRED, "node", "incarnation", "p2pfl", "is_last", "saved_at", "peers", "privacy"}
 _OF_ONE_MODEL = (provenance_text.KEY, provenance_text.MODEL_ID, provenance_text.SEAL)
-_NO_FACTS |= {*_OF_ONE_MODEL, KEPT_AS, CHOSEN_AS, provenance_text.SIGNED, "rates"}
+_NO_FACTS |= {*_HASHES, *_OF_ONE_MODEL, KEPT_AS, CHOSEN_AS, provenance_text.SIGNED, "rates"}
 _LEARNER = f"{RESERVED}learner:"
 _MEAN = f"{RESERVED}mean"
 _DTYPES = {
@@ -98,7 +102,7 @@ class CheckpointFile(StoredModel):
     """A checkpoint that was read from a file.
 
     Its `about` has format, swarm, layout, node, incarnation, age, own_steps, cycles, peers (JSON),
-    saved_at (ISO 8601), p2pfl (version) and blake2b (checksum).
+    saved_at (ISO 8601), p2pfl (version) and, unless the model is large, blake2b (checksum).
     """
 
     def write_as(self, file: BinaryIO, saved: Checkpoint, more: Mapping[str, str]) -> None:
@@ -259,7 +263,7 @@ class Checkpoints:
             if saved.is_last:
                 self.unsaved = CheckpointFile(self._newest, self.layout, saved, about)
             with atomic_write(self._newest, keep=keep, private=True) as file:
-                write(file, arrays, about)
+                write(file, arrays, about, self._hash_name)
             self.unsaved = None
             self._is_newest_good = True
 
@@ -267,7 +271,11 @@ class Checkpoints:
         """Write a kept model atomically; raises as `save`."""
         arrays, about = self._content(saved)
         with atomic_write(path, private=True) as file:
-            write(file, arrays, about | {KEPT_AS: reason})
+            write(file, arrays, about | {KEPT_AS: reason}, self._hash_name)
+
+    @property
+    def _hash_name(self) -> str:
+        return "blake3" if self.layout.size > PART_VALUES else "blake2b"
 
     def _content(
         self, saved: Checkpoint, *, is_changing: bool = False
@@ -344,7 +352,9 @@ def newest(
 # --- one file -----------------------------------------------------------------------------------
 
 
-def write(file: BinaryIO, arrays: State, about: Mapping[str, str]) -> None:
+def write(
+    file: BinaryIO, arrays: State, about: Mapping[str, str], hash_name: str = "blake2b"
+) -> None:
     """Write arrays as safetensors, with `about` and a checksum as the metadata.
 
     Args:
@@ -353,24 +363,37 @@ def write(file: BinaryIO, arrays: State, about: Mapping[str, str]) -> None:
     Raises:
         OSError: it could not be written.
     """
-    digest = blake2b(digest_size=16)
-    for chunk in _file_chunks(arrays, about):
+    digest = _HASHES[hash_name]()
+    for chunk in _file_chunks(arrays, about, hash_name):
         digest.update(chunk)
         file.write(chunk)
-    file.seek(_CHECKSUM_SLICE.start)
-    file.write(digest.hexdigest().encode())
+    file.seek(_checksum_place(hash_name).start)
+    file.write(_checksum(digest).encode())
 
 
-def _file_chunks(arrays: State, about: Mapping[str, str]) -> Iterator[bytes]:
+def _checksum(digest: Any) -> str:
+    return str(digest.hexdigest()[: len(_ZERO_CHECKSUM)])
+
+
+def _checksum_place(hash_name: str) -> slice:
+    start = 8 + len(f'{{"{METADATA}":{{"{hash_name}":"')
+    return slice(start, start + len(_ZERO_CHECKSUM))
+
+
+def _file_chunks(
+    arrays: State, about: Mapping[str, str], hash_name: str = "blake2b"
+) -> Iterator[bytes]:
     """Return the bytes of a file, with zeros in place of the checksum."""
     kinds = {name: (_DTYPE_NAMES.get(a.dtype, "F32"), a.shape) for name, a in arrays.items()}
     data = (_chunks(array, kinds[name][0]) for name, array in arrays.items())
-    return chain([_header(about, kinds)], *data)
+    return chain([_header(about, kinds, hash_name)], *data)
 
 
-def _header(about: Mapping[str, str], kinds: Mapping[str, tuple[str, tuple[int, ...]]]) -> bytes:
+def _header(
+    about: Mapping[str, str], kinds: Mapping[str, tuple[str, tuple[int, ...]]], hash_name: str
+) -> bytes:
     """Encode the length prefix and header, with zeros in place of the checksum."""
-    fields: dict[str, Any] = {METADATA: {"blake2b": _ZERO_CHECKSUM.decode(), **about}}
+    fields: dict[str, Any] = {METADATA: {hash_name: _ZERO_CHECKSUM.decode(), **about}}
     start = 0
     for name, (dtype, shape) in kinds.items():
         end = start + _nbytes(dtype, shape)
@@ -431,7 +454,7 @@ def read_about(path: Path) -> dict[str, str]:
 def _read_header(file: BinaryIO, total: int) -> bytes:
     """Read the header with its length prefix."""
     length = int.from_bytes(file.read(8), "little")
-    if not _CHECKSUM_SLICE.stop < length <= min(total - 8, HEADER_BYTES_MAX):
+    if not _checksum_place("blake2b").stop < length <= min(total - 8, HEADER_BYTES_MAX):
         raise ValueError(f"its header would have {length} bytes, the file has {total}")
     return length.to_bytes(8, "little") + file.read(length)
 
@@ -449,8 +472,12 @@ def _read(
         for name, shape in shapes.items()
     }
     # accept only a header that encodes back to the same bytes
-    header = header[: _CHECKSUM_SLICE.start] + _ZERO_CHECKSUM + header[_CHECKSUM_SLICE.stop :]
-    if _header({k: text for k, text in about.items() if k != "blake2b"}, kinds) != header:
+    place = _checksum_place(hash_name := "blake3" if "blake3" in about else "blake2b")
+    header = header[: place.start] + _ZERO_CHECKSUM + header[place.stop :]
+    if (
+        _header({k: text for k, text in about.items() if k != hash_name}, kinds, hash_name)
+        != header
+    ):
         raise ValueError("its header is not as p2pfl writes it")
     if "run" in about:  # the key in p2pfl 0.1
         about["swarm"] = about.pop("run")
@@ -461,7 +488,8 @@ def _read(
 
     entries = [Entry(*each) for each in shapes.items() if not each[0].startswith(RESERVED)]
     layout = Layout(tuple(entries))
-    digest, more, state = blake2b(header, digest_size=16), {}, {}
+    digest, more, state = _HASHES[hash_name](), {}, {}
+    digest.update(header)
     rooms = {} if scratch is None else _rooms(kinds, scratch)
     weights = _read_array(file, "F32", (layout.size,), digest)
     for name in [name for name in shapes if name.startswith(RESERVED)]:
@@ -478,8 +506,9 @@ def _read(
             more[name.removeprefix(RESERVED)] = _read_array(
                 file, *kinds[name], digest, rooms.get(name)
             ).ravel()
-    if digest.hexdigest() != about["blake2b"]:
-        raise ValueError(f"its checksum is {digest.hexdigest()}, not {about['blake2b']}")
+    if _checksum(digest) != about[hash_name]:
+        raise ValueError(f"its checksum is {_checksum(digest)}, not {about[hash_name]}")
+    about.pop("blake3", None)  # files that take over this metadata have BLAKE2b
     if about["format"] != FORMAT:
         raise ValueError(f"its format is '{about['format']}', expected '{FORMAT}'")
     if not all(is_finite(v) and v.size == weights.size for v in (weights, *more.values())):
@@ -534,7 +563,7 @@ def _rooms(kinds: Mapping[str, tuple[str, tuple[int, ...]]], scratch: Scratch) -
 
 
 def _read_array(
-    file: BinaryIO, dtype: str, shape: tuple[int, ...], digest: blake2b, room: Any = None
+    file: BinaryIO, dtype: str, shape: tuple[int, ...], digest: Any, room: Any = None
 ) -> NDArray[Any]:
     vector = (
         np.empty(math.prod(shape), _DTYPES[dtype]) if room is None else room.view(_DTYPES[dtype])

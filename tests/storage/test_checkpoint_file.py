@@ -22,6 +22,7 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+from blake3 import blake3
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
@@ -245,7 +246,29 @@ def test_a_changed_model_is_refused_for_that_change(tmp_path: Path) -> None:
 # --- damage -------------------------------------------------------------------------------------
 
 
-def test_a_flipped_bit_of_any_byte_and_any_other_length_is_noticed(tmp_path: Path) -> None:
+def test_a_large_model_has_a_faster_checksum_which_no_export_takes_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store(tmp_path).save(state(1))
+    monkeypatch.setattr("p2pfl.storage.checkpoint_file.PART_VALUES", 0)
+    assert store(tmp_path).load().age == 1
+    store(tmp_path).save(state(2))
+    with safe_open(tmp_path / NEWEST, "numpy") as file:
+        checksum = file.metadata()["blake3"].encode()
+    data = (tmp_path / NEWEST).read_bytes().replace(checksum, b"0" * 32)
+    assert blake3(data).hexdigest(16).encode() == checksum
+    assert store(tmp_path).load().age == 2
+    found = read(tmp_path / NEWEST)
+    (copy := tmp_path / "copy").write_bytes(b"".join(found.chunks_as(found.saved, {})))
+    assert b"blake3" not in copy.read_bytes()
+    assert read(copy).saved.age == 2
+
+
+@pytest.mark.parametrize("large_from", [0, 1000])
+def test_a_flipped_bit_of_any_byte_and_any_other_length_is_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large_from: int
+) -> None:
+    monkeypatch.setattr("p2pfl.storage.checkpoint_file.PART_VALUES", large_from)
     store(tmp_path).save(state(1))
     path = tmp_path / NEWEST
     good = path.read_bytes()
