@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import Any
 
 import numpy as np
+from blake3 import blake3
 
 from p2pfl.core.generations import age_of, generation_of, leading_steps, steps_of
 from p2pfl.core.parameters import Layout, Vector, squared
@@ -159,11 +160,14 @@ class LoopStart:
     def _choose(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint | None:
         layout = self._learner.layout
         own = self._learner.initial()
-        digest = blake2b(own.data, digest_size=8).hexdigest()
+        digest = blake3(own.data.cast("B")).hexdigest(8)
         known = []
         first = _sample(own).tolist()
         if saved is not None and LOOP_STARTS in saved.learner:
             known, first = unpack_json(saved.learner[LOOP_STARTS])
+        if known and digest not in known:  # an older checkpoint has them by the slower BLAKE2b
+            older = blake2b(own.data, digest_size=8).hexdigest()
+            known = [digest if one == older else one for one in known]
         digests = [*(other for other in known if other != digest), digest]
         self._learner.notes = {LOOP_STARTS: pack_json([digests[-_STARTS_KEPT:], first])}
         if saved is not None:
