@@ -13,7 +13,7 @@ time. The host gets only their Gram matrices, and the rounded factors.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import batched, compress
+from itertools import compress
 from typing import NamedTuple
 
 import numpy as np
@@ -92,7 +92,8 @@ def strongest(sketches: Sequence[Sketch], weight: float, arrays: Arrays) -> Iter
         # the movement is near `left.T @ right`; the strongest is first, and `left` is orthonormal
         left, right = matmul(matmul(rotation, whitening), sketch.image), matmul(rotation, right)
         rounded += *_rounded(left, right, weight, arrays), _as_probes(right, arrays)
-    stacks = batched(arrays.get_all(rounded), 4, strict=True)
+    on_host = arrays.get_all(rounded)
+    stacks = [on_host[at : at + 4] for at in range(0, len(on_host), 4)]
     for sketch, first, second, stack in zip(sketches, firsts, seconds, stacks, strict=True):
         found = zip(sketch.matrices, *stack, strict=True)
         for matrix, left, steps, right, probes in compress(
