@@ -193,7 +193,7 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 bench: install  ## the main benchmarks of docs/benchmarks.md
 	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free ddp-by-speed-free powersgd epochs \
 		--more-epochs 5 --seeds 551 552 553
-	@for script in recipes crowd skew harm baselines race departures privacy report_auc exchange footprint calls memory models simulator engines staleness; do \
+	@for script in recipes crowd skew harm baselines race departures serving privacy report_auc exchange footprint calls memory models simulator engines staleness; do \
 		$(BIN)/python benchmarks/$$script.py || exit 1; done
 	$(BIN)/python benchmarks/board.py --seeds 7101
 	$(BIN)/python benchmarks/sealing.py --from 8700
