@@ -247,7 +247,8 @@ class Trainer:
         if learner.is_lean:
             start = state.rule.base
             if not start.keeps_flows or self.clock() > self._base_is_fresh_until:
-                await drive(start.restart(x))
+                with self.pace.work:
+                    await drive(start.restart(x))
         else:
             snapshot = state.snapshot("float32", self.clock())
             await drive(snapshot.work)
@@ -290,7 +291,8 @@ class Trainer:
             moved = state.arrays.on_host(delta)[watch.span]
             watch.record(state.weights.at(watch.span), moved, update.steps)
         if self.before_update is not None:
-            await self.before_update()
+            with self.pace.work:  # it copies the mean
+                await self.before_update()
         learning_rate = rule.factors.rate * update.learning_rate
         adding = state.apply(delta, update.steps, learning_rate, lineage, rule.factors.share)
         with self.pace.work:  # the learner or a caller may be waiting, so others get few turns
