@@ -121,17 +121,21 @@ class SharedModel:
     @property
     def model(self) -> Checkpoint | None:
         """None until the swarm has trained together. It has no weights if no models are kept."""
+        self.leave_device()
+        return self._model
+
+    @model.setter
+    def model(self, model: Checkpoint | None) -> None:
+        self._model, self._on_device = model, None
+
+    def leave_device(self) -> None:
+        """Download the model's weights, if they lie on a device."""
         if self._model is not None and self._on_device is not None:
             weights = self._node.scratch(self._state.weights.nbytes).view(np.float32)
             arrays, values = self._on_device
             arrays.get_into(values, weights)
             page_out(weights)
             self.model = replace(self._model, weights=weights)
-        return self._model
-
-    @model.setter
-    def model(self, model: Checkpoint | None) -> None:
-        self._model, self._on_device = model, None
 
     @property
     def provenance(self) -> Provenance | None:
@@ -296,10 +300,10 @@ class SharedModel:
             weights = await frozen_copy(state.swarm_model(), self._node.scratch)
             self.model = self._results.model(weights, provenance)
         else:
+            with arrays.working():  # first, or a failure would leave a model without weights
+                values = arrays.copy(state.mean.values if state.has_mean else state.x)
             self.model = self._results.model(HOST.empty(0), provenance)
-            with arrays.working():
-                values = state.mean.values if state.has_mean else state.x
-                self._on_device = arrays, arrays.copy(values)
+            self._on_device = arrays, values
         self._is_together, self._lineage_of_model = True, lineage
         self.keeps_absent &= bool(self._record.away)
         if before is None or self._is_written:  # no model of these contributors is on the disk

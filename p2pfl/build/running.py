@@ -20,7 +20,7 @@ from p2pfl.build.options import config_from_options, state_path
 from p2pfl.build.personal import MINE, PersonalModel
 from p2pfl.build.preparation import Prepared, prepare
 from p2pfl.build.saving import check_saved
-from p2pfl.errors import ConfigError, SaveError, lack_of_memory, memory_errors
+from p2pfl.errors import ConfigError, DeviceError, SaveError, lack_of_memory, memory_errors
 from p2pfl.learning.task.task_loader import name_in_memory
 from p2pfl.machine.worker import StartGate, background
 from p2pfl.node import Node
@@ -259,8 +259,10 @@ def _end_of(task: asyncio.Task[str]) -> tuple[str, BaseException | None]:
 
 def ungrouped(error: BaseException) -> BaseException:
     """Take a single error out of the exception groups of the task groups that it has passed."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
+    while isinstance(error, BaseExceptionGroup):
+        if (failed := error.subgroup(DeviceError)) is None and len(error.exceptions) > 1:
+            break
+        error = (failed or error).exceptions[0]  # a device fails all tasks that use it
     return lack_of_memory(error) or error
 
 

@@ -33,6 +33,8 @@ def check_saved(node: Node, state_dir: Path) -> None:
     Raises:
         SaveError: its last checkpoint or a kept model is not written.
     """
+    if node.checkpointer.failure and (error := node.recorder.device_error):
+        raise SaveError(f"the node's last checkpoint is not written, since {error}")
     if failure := _failure(node):
         lost = "its training since the previous one" if node.checkpointer.failure else "that model"
         what = "last checkpoint" if node.checkpointer.failure else "newest kept model"

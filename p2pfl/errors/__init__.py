@@ -4,6 +4,7 @@
     ├── ConfigError            ours: an option or a file is wrong; the text names the fix
     │   ├── TaskError          the user's task file or data cannot be used
     │   │   ├── NoSamplesError    there are no samples
+    │   │   ├── DeviceError       the accelerator has failed, and is of no use to this process
     │   │   └── OutOfMemoryError  they are sound, but this device has too little memory
     │   ├── CodeError          a file names a Python file, which nobody allowed to run
     │   ├── RuleError          a rule or codec that the user has registered has failed
@@ -57,6 +58,10 @@ class TaskError(ConfigError):
 
 class NoSamplesError(TaskError):
     """There are no samples; a node that can read its data again waits for some."""
+
+
+class DeviceError(TaskError):
+    """The accelerator is of no more use to this process; what was stored is intact."""
 
 
 class OutOfMemoryError(TaskError):

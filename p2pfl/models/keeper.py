@@ -75,6 +75,9 @@ class Shared(Protocol):
     def provenance(self) -> Provenance | None:
         """That of `model`, whose weights may cost a download."""
 
+    def leave_device(self) -> None:
+        """Download the weights of `model`, if they lie on a device."""
+
     def company(self) -> tuple[Mapping[str, str], int]:
         """Return who last trained the node's weights together, and the steps taken since."""
 

@@ -258,7 +258,8 @@ class Lifetime:
         overlay: Overlay | None = None
         load = LoadWatch(node)
         while True:
-            if error := node.recorder.lack_of_memory or node.recorder.rule_error:
+            recorder = node.recorder
+            if error := recorder.lack_of_memory or recorder.rule_error or recorder.device_error:
                 raise error  # or it would train on, and never mix
             now = node.clock()
             if self.revocations is not None:

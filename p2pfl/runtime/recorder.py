@@ -18,7 +18,7 @@ from p2pfl.core.events import ACCEPTED, STALENESS_EDGES, Outcome
 from p2pfl.core.exchange.mixing import MixResult
 from p2pfl.core.limits import put_bounded, smoothed
 from p2pfl.core.wire.messages import Body, payload_of
-from p2pfl.errors import ConfigError, OutOfMemoryError, RuleError, lack_of_memory
+from p2pfl.errors import ConfigError, DeviceError, OutOfMemoryError, RuleError, lack_of_memory
 from p2pfl.ports import Clock, Journal
 from p2pfl.support.text import printable
 
@@ -100,6 +100,7 @@ class Recorder:
         counters: totals since the node started.
         failing_s: for how long every exchange has failed, as of the latest one.
         lack_of_memory, rule_error: has made an exchange fail, for which the node stops.
+        device_error: likewise, or a checkpoint.
         warnings: the latest about the user's rules and codec, by subject.
         last_mixes: the time and the distance of each peer's last exchange; None keeps none.
     """
@@ -110,6 +111,7 @@ class Recorder:
         self._failing_since = math.inf
         self.lack_of_memory: OutOfMemoryError | None = None
         self.rule_error: RuleError | None = None
+        self.device_error: DeviceError | None = None
         self.last_mixes: dict[str, tuple[float, float]] | None = None
         self.warnings: dict[str, str] = {}
         self._journal = journal
@@ -139,6 +141,9 @@ class Recorder:
         """Record an unexpected exception in `where`; call it from the `except` block."""
         if lack := lack_of_memory(error, "an exchange"):
             self.lack_of_memory = lack
+            return
+        if isinstance(error, DeviceError):
+            self.device_error = error
             return
         if isinstance(error, RuleError):
             self.rule_failed(error)

@@ -71,12 +71,15 @@ class StandIn(backend_registration._DummyBackendModule):
         has_float64: False refuses that type, as Apple's MPS does.
         missing: the names of operators that it has no kernel for.
         races: those of kernels whose operands another stream may not have finished with.
+        wakes_first_device: a thread has used a stream without selecting its device. At the end of
+            that block, CUDA would make a context on GPU 0.
     """
 
     def __init__(self):
         self.has_float64 = True
         self.missing = ()
         self.races = []
+        self.wakes_first_device = False
         self._generator = torch.Generator()
         self._generator.seed()
         self._usages = []
@@ -91,7 +94,16 @@ class StandIn(backend_registration._DummyBackendModule):
         return getattr(self._of_thread, "stream", self._default_stream)
 
     @contextmanager
+    def device(self, device):
+        before, self._of_thread.device = getattr(self._of_thread, "device", None), device
+        try:
+            yield
+        finally:
+            self._of_thread.device = before
+
+    @contextmanager
     def stream(self, stream):
+        self.wakes_first_device |= getattr(self._of_thread, "device", None) is None
         before, self._of_thread.stream = self.current_stream(), stream
         try:
             yield

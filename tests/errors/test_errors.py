@@ -55,6 +55,7 @@ def test_the_tree_in_the_docstring_is_the_tree():
 def test_a_peers_fault_is_never_taken_for_ours():
     ours = {
         errors.OutOfMemoryError,
+        errors.DeviceError,
         ConfigError,
         TaskError,
         CodeError,

@@ -36,7 +36,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from p2pfl.config import LimitsConfig
 from p2pfl.core.limits import RateLimiter, put_bounded
-from p2pfl.errors import PeerError, WireError
+from p2pfl.errors import DeviceError, PeerError, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.transport.bodies import CHUNK_BYTES, transfer_timeout_s
 from p2pfl.lan.transport.outgoing import IS_BANNED, drop_frames, handshake_failure
@@ -549,7 +549,7 @@ class Listener:
     def _filter_log(self, record: logging.LogRecord) -> bool:
         """Filter aiohttp's log: malformed HTTP is counted as a peer's fault instead of logged."""
         error = record.exc_info[1] if record.exc_info else None
-        if isinstance(error, MemoryError):  # the service has seen it, and stops the node
+        if isinstance(error, MemoryError | DeviceError):  # the service has seen it, and stops
             return False
         if not isinstance(error, HttpProcessingError):
             return log.isEnabledFor(record.levelno)

@@ -5,7 +5,8 @@ which it was asked for, and the node never waits behind a script's steps or its 
 thread that trains joins the two streams whenever it moves weights between the model and the node.
 
 An operation that fails there, for lack of memory or of a kernel, is done by the CPU. So a flow is
-never half applied, and the node can move to the host at its next update (`placement.py`).
+never half applied, and the node can move to the host at its next update (`placement.py`). If
+the device does not even give the operands back, as after a wrong index, that is a `DeviceError`.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from torch.utils._pytree import tree_map
 
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.arrays import Array, Arrays
+from p2pfl.errors import DeviceError, is_out_of_memory
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.pytorch.bus import download
 
@@ -70,6 +72,8 @@ class DeviceArrays(Arrays):
             if self._is_cuda:
                 stack.enter_context(_ignoring_captures())
             if self._stream is not None:
+                # or leaving the stream would select GPU 0 in this thread, and take memory there
+                stack.enter_context(self._backend.device(self.device))
                 stack.enter_context(self._backend.stream(self._stream))
             if torch.is_autocast_enabled(self.device.type):
                 stack.enter_context(torch.autocast(self.device.type, enabled=False))
@@ -117,27 +121,18 @@ class DeviceArrays(Arrays):
         """An array of numpy is there already."""
         if not isinstance(values, Tensor):
             return np.asarray(values)
-        with self._reading():
+        with self.working():
             return values.to("cpu", copy=True).numpy()
 
     def get_all(self, arrays: Sequence[Array]) -> Sequence[NDArray[Any]]:
         """See `Arrays`."""
-        with self._reading():
+        with self.working():
             return download(arrays)
 
     def get_into(self, values: Array, out: Vector) -> None:
         """See `Arrays`."""
-        with self._reading():
+        with self.working():
             torch.from_numpy(out).copy_(values)
-
-    @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """Raise an `OSError` for a device that has failed for good, as after a wrong index."""
-        try:
-            with self.working():
-                yield
-        except RuntimeError as error:
-            raise OSError(f"{self.device} gives nothing back: {_first_line(error)}") from error
 
     def on_host(self, values: Any) -> Any:
         """See `Arrays`."""
@@ -183,7 +178,7 @@ class DeviceArrays(Arrays):
 
     def matmul(self, a: Array, b: Array) -> Array:
         """TF32 can be switched off only for all threads, so float64 takes its place."""
-        if self._is_cuda and torch.backends.cuda.matmul.fp32_precision == "tf32":
+        if self.device.type == "cuda" and torch.backends.cuda.matmul.fp32_precision == "tf32":
             return (a.double() @ b.double()).to(a.dtype)
         return a @ b
 
@@ -270,7 +265,7 @@ class _CpuFallback(TorchFunctionMode):
         try:
             return func(*args, **kwargs or {})
         except (RuntimeError, TypeError) as error:
-            self.fault = self.fault or _first_line(error)
+            fault = _first_line(error)
         copies: list[tuple[Tensor, Tensor, int]] = []
 
         def on_cpu(value: Any) -> Any:
@@ -278,16 +273,31 @@ class _CpuFallback(TorchFunctionMode):
                 return torch.device("cpu")
             if not isinstance(value, Tensor) or value.is_cpu:
                 return value
-            copy = value.cpu()
+            copy = _rescued(value)
             copies.append((value, copy, copy._version))
             return copy
 
         result = func(*tree_map(on_cpu, args), **tree_map(on_cpu, kwargs or {}))
+        self.fault = self.fault or fault
         for original, copy, version in copies:
             if copy._version != version:
                 original.copy_(copy)
                 result = original if result is copy else result
         return result
+
+
+def _rescued(values: Tensor) -> Tensor:
+    """Return a copy on the CPU, or raise a `DeviceError`."""
+    try:
+        return values.cpu()
+    except RuntimeError as error:
+        if is_out_of_memory(error):
+            raise
+        raise DeviceError(
+            f"{values.device} has failed ({_first_line(error)}), and the node's previous "
+            "checkpoint is intact; most often a label or an index is out of range, which a run on "
+            "the CPU names with its line"
+        ) from None
 
 
 @contextmanager

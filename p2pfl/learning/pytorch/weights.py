@@ -192,16 +192,20 @@ class ModuleWeights:
             out = np.empty(self.layout.size, np.float32)
         with self._beside(out):
             for name, view in self._each(out):
-                tensor = self[name.removesuffix(SQRT)]
-                if name in self._measured and tensor.numel() > view.numel():
-                    raise TaskError(
-                        f"the buffer '{name}' has grown to {tuple(tensor.shape)}, so it cannot be "
-                        "averaged; exclude it with shared(name), or run a batch in model()"
-                    )
-                view.copy_(tensor)
+                view.copy_(self._fitting(name, view.numel()))
                 if name.endswith(SQRT):
                     view.sqrt_()
         return out
+
+    def _fitting(self, name: str, size: int) -> Tensor:
+        """Return the tensor of a layout's entry, or raise a `TaskError` if it has outgrown that."""
+        tensor = self[name.removesuffix(SQRT)]
+        if tensor.numel() > size and name in self._measured:
+            raise TaskError(
+                f"the buffer '{name}' has grown to {tuple(tensor.shape)}, so it cannot be "
+                "averaged; exclude it with shared(name), or run a batch in model()"
+            )
+        return tensor
 
     def _beside(self, vector: Array) -> AbstractContextManager[None]:
         """Give a block for work on both the module and this vector."""
@@ -225,7 +229,8 @@ class ModuleWeights:
             return parts if torch.stack(torch._foreach_norm(parts)).isfinite().all() else None
 
     def _flat(self, entry: Entry, device: torch.device) -> Tensor:
-        tensor = self[entry.name.removesuffix(SQRT)].detach().to(device, torch.float32).reshape(-1)
+        tensor = self._fitting(entry.name, entry.size).detach()
+        tensor = tensor.to(device, torch.float32).reshape(-1)
         return tensor.sqrt() if entry.name.endswith(SQRT) else tensor
 
     @torch.no_grad()

@@ -300,8 +300,11 @@ class LoopLearner(Learner):
             self._capture()
 
     def stop_mixing(self) -> None:
-        """Hand over nothing from now on, since a run by epochs shares the steps."""
+        """Hand over nothing from now on, and give up the copies and the momentum."""
         self._copy.release()
+        self._descend = None
+        while not self._requests.empty():
+            self._requests.get()
 
     def end_cycle(
         self, *, is_thorough: bool = False, with_moments: bool = True

@@ -18,7 +18,7 @@ from p2pfl.build import Prepared, banner, run_node
 from p2pfl.build.assembly import TransportWrapper
 from p2pfl.config import DeviceConfig
 from p2pfl.core.results.experiment import Facts
-from p2pfl.errors import P2pflError, SaveError, StateError, lack_of_memory
+from p2pfl.errors import DeviceError, P2pflError, SaveError, StateError, lack_of_memory
 from p2pfl.loop.background.program import this_program
 from p2pfl.loop.background.sequel import Earlier
 from p2pfl.loop.background.timing import Timing
@@ -72,7 +72,7 @@ class Runner(Protocol):
         ...
 
     def check_memory(self) -> None:
-        """Raise, once, the `OutOfMemoryError` or `SaveError` with which the node has ended."""
+        """Raise, once, the `OutOfMemoryError`, `DeviceError` or `SaveError` that ended the node."""
         ...
 
 
@@ -149,7 +149,7 @@ class ThreadRunner:
             elif lack := lack_of_memory(error):
                 log.error("the node has stopped: %s", lack)
                 self._failure = lack
-            elif isinstance(error, SaveError):
+            elif isinstance(error, SaveError | DeviceError):
                 log.error("%s", error)  # a program that ends by another error raises only that
                 self._failure = error
             else:

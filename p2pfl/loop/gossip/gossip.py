@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from p2pfl.core.generations import steps_of
+from p2pfl.core.parameters.arrays import HOST
 from p2pfl.core.results.provenance import LATEST, MEAN, Provenance, contributors_text
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, DeviceError
 from p2pfl.gossip.exchange.initiator import LEAVING_S
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, WATCH_S, NodeThread
@@ -229,6 +231,7 @@ class GossipLoop(Loop):
             self._model.edits = {}
             has_failed = not self._thread.is_running  # then it lacks what the loop has learnt since
             self._thread.stop()
+            self._leave_device()
         if not sync or has_failed or self._learner.has_steps:
             return
         # exchanges go on until the node has stopped, so only now is the result that of an export
@@ -238,6 +241,15 @@ class GossipLoop(Loop):
             self._show(kept)
         elif self._state.mixes:
             self._learner.weights.write(self._state.weights.read())
+
+    def _leave_device(self) -> None:
+        """Give the script its device's memory back, although it may keep the closed swarm."""
+        if self._state.arrays is not HOST:
+            self._learner.stop_mixing()
+            with suppress(DeviceError, MemoryError):  # the node has told of either
+                self._state.place_on(HOST)
+                if self._keeper.shared is not None:
+                    self._keeper.shared.leave_device()
 
     def _load_latest(self) -> Any:
         """Hand over, exchange, and return the node's own model; edits are set aside."""

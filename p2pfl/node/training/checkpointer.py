@@ -12,7 +12,7 @@ from p2pfl.core.limits import LOSS_S, CheckpointPace
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.update.rest import Rest
-from p2pfl.errors import OutOfMemoryError, memory_errors
+from p2pfl.errors import DeviceError, OutOfMemoryError, memory_errors
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.ports import Checkpoint, Clock, Executor, Learner, State, Store
 from p2pfl.runtime.recorder import Recorder
@@ -98,6 +98,9 @@ class Checkpointer:
             provenance = await self.provenance()
             saved = await self.complete(self._present(provenance, is_last=is_last))
             state_bytes = await self.executor(self._write, self.store, saved)
+        except DeviceError as error:
+            self.failure, self.recorder.device_error = str(error), error
+            return 0
         except OSError as error:
             self.failure = error.strerror or str(error)
             # the count sets a new failure apart from the repeats of one that had ended
@@ -109,7 +112,7 @@ class Checkpointer:
         return state_bytes
 
     def _present(self, provenance: Provenance, *, is_last: bool) -> Checkpoint:
-        """Return gossip's state; a device that has failed raises an `OSError`."""
+        """Return gossip's state; a device that has failed raises a `DeviceError`."""
         state, peers = self.state, self.peers()
         terms = state.rule.saved(has_room=self.pace.is_whole, is_last=is_last)
         # a large model is written as it changes: each of its values is valid by itself

@@ -158,6 +158,7 @@ class UpdateRule:
 
     def place_on(self, arrays: Arrays) -> None:
         """Move the stages' vectors to these arrays, right after `add`."""
+        self._push = None
         self.momentum.estimate.place_on(arrays)
         if self.correction is not None:
             self.correction.place_on(arrays)
