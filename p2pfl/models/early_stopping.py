@@ -6,9 +6,11 @@ model scores worse by more than a standard error, and the node is ready to rest 
 An earlier model is known to be better only as far as the test data reach. So it is *outdated*, and
 not served, once the swarm has something to learn that they may not show:
 
-- new training data at a member whose test data have never changed, or which states no scores;
+- new training data at a member whose test data have not followed, or which states no scores;
 - new training data together with test rows on which the best model does worse, as after a drift;
-- a new member, unless all test data hold every class;
+- a class that is newer than its member's test data, unless some test data hold every class;
+- a new member, whose inputs may be like no other's;
+- the first new data after a restart, which may have arrived unseen;
 - a restored model.
 
 The present model then becomes the best as soon as its score has clearly risen, or has held for
@@ -34,6 +36,10 @@ _CLEARLY = 2.0
 """In standard errors."""
 _EVALUATIONS = 3
 """So many in a row tell a trend from a dip."""
+_TRICKLE = 1.1
+"""Training data may grow by this factor before their test data follow."""
+_NEW_CLASS_SHARE = 0.02
+"""Of a member's rows. A rarer class, such as a new word, adds little to the accuracy."""
 
 
 class EarlyStopping:
@@ -63,6 +69,9 @@ class EarlyStopping:
         self._settled_at = self._evaluations_since_news = 0
         self._worse_in_a_row = _EVALUATIONS if self.is_past_best else 0
         self._overfits = self._has_new_data = self._test_follows = self._test_is_harder = False
+        self._tested_rows = 0
+        self._tested_classes = node.learner.class_rows
+        self._has_restarted = best is not None
         self._accuracy_lost = 0.0
         self._untested = 0
         self._untested_seen: dict[str, int] = {}
@@ -82,7 +91,8 @@ class EarlyStopping:
 
     def on_new_test_data(self, before: Score, now: Score) -> None:
         """Take the best model's scores on the old and on the new rows."""
-        self._test_follows = True
+        self._test_follows, self._tested_rows = True, self._node.learner.samples
+        self._tested_classes = self._node.learner.class_rows
         self._test_is_harder |= min(lead(now, before)) < -_CLEARLY
 
     def of_peers(self) -> dict[str, HeldOut]:
@@ -106,8 +116,12 @@ class EarlyStopping:
 
     def on_evaluation(self, score: Score, best: Provenance | None, peers: Scores) -> None:
         """Take the present model's score, before it is judged."""
-        is_untested = self._has_new_data and (self._test_is_harder or not self._test_follows)
-        self._has_new_data = self._test_is_harder = False
+        is_trickle = self._tested_rows < self._node.learner.samples <= _TRICKLE * self._tested_rows
+        is_tested = (self._test_follows or is_trickle) and not self._test_is_harder
+        is_untested = self._has_new_data and not is_tested
+        if not (score.has_all_classes or any(one.has_all_classes for one in peers.values())):
+            is_untested |= self._has_untested_class()
+        self._has_new_data = self._test_follows = self._test_is_harder = False
         if is_untested:
             self._untested = self._node.state.own_steps + 1
         self.stated = self._own(score, best.score if best and best.score else score)
@@ -119,6 +133,13 @@ class EarlyStopping:
         if best is not None and generation_of(best.age) < generation_of(self._node.state.age):
             self._before_news, self._settled_at = self._of_best, 0
             self._evaluations_since_news = _EVALUATIONS
+
+    def _has_untested_class(self) -> bool:
+        """Whether a class is newer than the test data, which punish a model for learning it."""
+        rows, tested = self._node.learner.class_rows, self._tested_classes
+        if rows is None or tested is None or rows.shape != tested.shape:
+            return False
+        return bool((rows[tested == 0] > _NEW_CLASS_SHARE * rows.sum()).any())
 
     def _own(self, score: Score, best: Score) -> HeldOut:
         return HeldOut(
@@ -139,7 +160,8 @@ class EarlyStopping:
     def _look_for_news(self, peers: Scores) -> None:
         present, data_age = self._node.member_record.present, self._node.state.new_data_age
         has_new_data = data_age > self._data_age
-        has_news = has_new_data and len(peers) < len(present)
+        has_news = has_new_data and (self._has_restarted or len(peers) < len(present))
+        self._has_restarted &= not has_new_data
         for peer, one in peers.items():
             seen = self._untested_seen.get(peer, 0 if has_new_data else one.untested)
             has_news |= one.untested not in (0, seen)
@@ -147,9 +169,7 @@ class EarlyStopping:
             peer: seen for peer, seen in self._untested_seen.items() if peer in self._members
         } | {peer: one.untested for peer, one in peers.items()}
         self.has_untested_data |= has_news
-        if not present <= self._members:
-            scores = self._with_own(peers).values()
-            has_news |= not (scores and all(one.has_all_classes for one in scores))
+        has_news |= not present <= self._members
         self._members = (self._members | present) & self._node.member_record.known.keys()
         self._data_age = data_age
         if has_news:
