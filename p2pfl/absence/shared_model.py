@@ -301,7 +301,9 @@ class SharedModel:
             self.model = self._results.model(weights, provenance)
         else:
             with arrays.working():  # first, or a failure would leave a model without weights
-                values = arrays.copy(state.mean.values if state.has_mean else state.x)
+                values = arrays.copy(
+                    state.mean.values if state.has_mean else state.weights.writable()
+                )
             self.model = self._results.model(HOST.empty(0), provenance)
             self._on_device = arrays, values
         self._is_together, self._lineage_of_model = True, lineage

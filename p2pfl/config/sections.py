@@ -52,8 +52,8 @@ class TrainConfig(WithAuto):
     steps_max: Count = Field(
         20,
         description="upper bound of K; more local steps drift apart on non-IID data. auto: 20, "
-        "fewer in a shortened cycle, more in one that costly exchanges lengthen, and none for a "
-        "loop",
+        "fewer in a shortened cycle, more in one that a model of over a million weights "
+        "lengthens, and none for a loop",
     )
     momentum: float = Field(
         0.9,

@@ -67,6 +67,7 @@ FLAGS = {
     "report": BOTH,
     "restore": BOTH,
     "samples": BOTH,
+    "rate": BOTH,
     "score": BOTH,
     "spec": BOTH,
     "study": BOTH,

@@ -215,7 +215,11 @@ class Initiator:
                 mixed += share
             else:
                 await asyncio.sleep(_RETRY_S)
-        await drive(self.state.mean.approach(self.state.x, min(mixed / _LAST_MODELS, 1) / 2))
+        await drive(
+            self.state.mean.approach(
+                self.state.weights.writable(), min(mixed / _LAST_MODELS, 1) / 2
+            )
+        )
 
     async def _exchange_last(self, peer: str, seconds: float) -> float:
         """Exchange what the link carries in this time; return the share of the model that mixed."""

@@ -56,6 +56,9 @@ class Pace:
     Args:
         cues: of the learner, if it has some.
         is_loop: whether that is a loop of the user's, which cannot be made to wait.
+        is_large: whether passes over its model are most of a cycle's cost. Only then does a task
+            take more steps for that cost. A small model soon has steps enough, and loses accuracy
+            by longer cycles where members have different classes.
         cpu_clock: seconds for which the node's thread has computed.
 
     Attributes:
@@ -72,6 +75,7 @@ class Pace:
         cues: Cues | None = None,
         *,
         is_loop: bool = False,
+        is_large: bool = False,
         cpu_clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.work = Stopwatch(cpu_clock)
@@ -80,7 +84,7 @@ class Pace:
         if train.steps_max == 1:  # a target cannot change such cycles, so no budget may count on it
             train = train.model_copy(update={"cycle_target_s": "auto"})
         self._train = train
-        self._cues = cues
+        self._cues, self._is_large = cues, is_large
         # without cues, nothing but its count of steps would end a cycle
         self._is_loop = is_loop = is_loop and cues is not None
         is_auto = train.is_auto("cycle_target_s")
@@ -115,7 +119,7 @@ class Pace:
                 steps_max = max(round(steps_max * self._least_s / self.floor_s), 1)
         if train.is_auto("cycle_target_s"):
             training_s = max(training_s, cost_s / SHARE - cost_s)
-            if has_free_steps:  # likewise, or a fast device would wait for the processor
+            if has_free_steps and self._is_large:  # or a fast device would wait for the processor
                 longer = cost_s / SHARE / max(self.floor_s, self._usual_s)
                 steps_max = max(steps_max, round(self._steps_max * longer))
             idle_s = min(cost_s / _IDLE_SHARE, _IDLE_MAX_S)

@@ -242,8 +242,10 @@ class Trainer:
         """Return the weights that a cycle starts from, with their snapshot if one was taken."""
         state, learner, cues = self.state, self.learner, self.calls.cues
         if learner.is_loop and (learner.is_lean or state.weights.size > PART_VALUES):
-            return cast(Vector, lent(state.x)), None  # a loop takes its weights itself
-        x, snapshot = state.x, None
+            return cast(
+                Vector, lent(state.weights.writable())
+            ), None  # a loop takes its weights itself
+        x, snapshot = state.weights.writable(), None
         if learner.is_lean:
             start = state.rule.base
             if not start.keeps_flows or self.clock() > self._base_is_fresh_until:

@@ -9,10 +9,10 @@ from p2pfl.gossip.rules.pace import SHARE, Pace
 STEP_S = 0.01
 
 
-def paced(costs_s, *, is_loop=False, **train):
+def paced(costs_s, *, is_loop=False, is_large=False, **train):
     """The pace and cues after cycles of these costs, which node and learner share."""
     cues = Cues(4, lambda: 0.0)
-    pace = Pace(NodeConfig(train=train), cues, is_loop=is_loop)
+    pace = Pace(NodeConfig(train=train), cues, is_loop=is_loop, is_large=is_large)
     for cost_s in costs_s:
         pace.work.seconds += cost_s / 2
         cues.work.seconds += cost_s / 2
@@ -45,10 +45,11 @@ def test_keys_that_are_set_take_precedence():
     assert steps(costly, steps_max=7) == steps(costly, steps_max=7, is_loop=True) == 7
 
 
-def test_a_task_takes_more_than_twenty_steps_only_where_its_cost_lengthens_the_cycle():
-    assert steps([0.0] * 5, cycle_target_s=9) == 20
-    assert steps([0.02] * 5) == 10
-    assert steps([3.0] * 5) == 1200
+def test_a_task_takes_more_than_twenty_steps_only_where_a_large_model_lengthens_the_cycle():
+    assert steps([0.0] * 5, is_large=True, cycle_target_s=9) == 20
+    assert steps([0.02] * 5, is_large=True) == 10
+    assert steps([3.0] * 5, is_large=True) == 1200
+    assert steps([3.0] * 5) == 20 < steps([3.0] * 5, is_loop=True)
 
 
 @pytest.mark.parametrize("before", [0, 1, 9])
