@@ -26,14 +26,12 @@ from typing import TYPE_CHECKING
 from p2pfl.core.generations import generation_of
 from p2pfl.core.results.provenance import SETTLING_STEPS, Provenance
 from p2pfl.core.results.score import Score
-from p2pfl.models.held_out import STATUS_KEY, HeldOut, Lead, Scores, lead, pooled_lead
+from p2pfl.models.held_out import CLEARLY, STATUS_KEY, HeldOut, Lead, Scores, lead, pooled_lead
 from p2pfl.ports import Evaluation
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
 
-_CLEARLY = 2.0
-"""In standard errors."""
 _EVALUATIONS = 3
 """So many in a row tell a trend from a dip."""
 _TRICKLE = 1.1
@@ -93,7 +91,7 @@ class EarlyStopping:
         """Take the best model's scores on the old and on the new rows."""
         self._test_follows, self._tested_rows = True, self._node.learner.samples
         self._tested_classes = self._node.learner.class_rows
-        self._test_is_harder |= min(lead(now, before)) < -_CLEARLY
+        self._test_is_harder |= min(lead(now, before, on_same_rows=False)) < -CLEARLY
 
     def of_peers(self) -> dict[str, HeldOut]:
         """Return the scores that count for this node, of the members that train at present."""
@@ -190,7 +188,7 @@ class EarlyStopping:
         gained = pooled_lead(self._with_own(peers), self._before_news).overall
         has_waited = self._evaluations_since_news >= _EVALUATIONS
         has_waited &= self._node.state.age >= self._settled_at
-        return gained > (-1 if has_waited else _CLEARLY) and self._evaluations_since_news > 0
+        return gained > (-1 if has_waited else CLEARLY) and self._evaluations_since_news > 0
 
     def takes_lead(self, score: Score, best: Score, peers: Scores) -> bool:
         """Whether a model with this score here, and these at the peers, beats the best."""
@@ -222,7 +220,7 @@ class EarlyStopping:
             return
         self.is_past_best = True
         self._worse_in_a_row += 1
-        is_clear = found.overall < -_CLEARLY and found.accuracy <= 0
+        is_clear = found.overall < -CLEARLY and found.accuracy <= 0
         self._overfits |= is_clear and self._worse_in_a_row >= _EVALUATIONS
 
     def stand_down(self) -> None:

@@ -14,6 +14,8 @@ from p2pfl.core.results.score import Score
 from p2pfl.models.score_watch import noise_of
 
 STATUS_KEY = "held_out"
+CLEARLY = 2.0
+"""A `Lead` of so many standard errors is no luck."""
 _ROWS_MAX = 10**9
 
 
@@ -71,15 +73,15 @@ class Lead(NamedTuple):
         return self.accuracy if abs(self.accuracy) > 1 or not self.loss else self.loss
 
 
-def lead(now: Score, before: Score) -> Lead:
+def lead(now: Score, before: Score, *, on_same_rows: bool = True) -> Lead:
     """Compare two scores; a figure that one of them lacks gives 0."""
     rows, accuracy, loss = min(now.samples, before.samples), 0.0, 0.0
     if rows and now.accuracy is not None and before.accuracy is not None:
         accuracy = (now.accuracy - before.accuracy) / (noise_of(Score(now.accuracy, 0, rows)) / 2)
     if rows and now.loss is not None and before.loss is not None and now.loss != before.loss:
-        # A row's loss scatters by about its mean. Two classifiers differ by about a nat at most.
-        scatter = max(abs(now.loss), abs(before.loss))
-        scatter = scatter if now.accuracy is None else min(scatter, 1.0)
+        scatter = max(abs(now.loss), abs(before.loss))  # a row's loss scatters by about its mean
+        if on_same_rows and now.accuracy is not None:
+            scatter = min(scatter, 1.0)  # on one row, two classifiers differ by about a nat at most
         loss = (before.loss - now.loss) * math.sqrt(rows) / scatter
     return Lead(accuracy, loss)
 

@@ -29,6 +29,13 @@ def test_the_accuracy_decides_beyond_its_noise_and_otherwise_the_loss(accuracy, 
     assert sign * lead(Score(accuracy, loss, 1000), Score(0.8, 0.5, 1000)).overall > 1
 
 
+def test_more_text_of_the_same_kind_is_no_drift():
+    """The figures are those of one next-word model, before and after its test text has grown."""
+    before, now = Score(0.138, 5.26, 472), Score(0.120, 5.47, 832)
+    assert min(lead(now, before, on_same_rows=False)) > -2 > min(lead(now, before))
+    assert min(lead(Score(0.120, 6.3, 832), before, on_same_rows=False)) < -2
+
+
 def test_a_statement_survives_the_wire_and_further_fields():
     own = HeldOut(120, 7, 0.5, None, 0.75, 2.0, has_all_classes=True)
     assert HeldOut.parse(unpack_values(pack_values({"it": [*own, "later"]}))["it"]) == own
