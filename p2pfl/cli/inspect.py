@@ -306,7 +306,7 @@ def format_status(status: Mapping[str, Any]) -> str:
 
 def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     from p2pfl.cli.member_table import member_lines, share_text
-    from p2pfl.dashboard.wording import result_text, run_line
+    from p2pfl.dashboard.wording import result_line, run_line
     from p2pfl.lan.credentials.keys import group_digits
 
     initiated, answered = status["exchanges"]["initiator"], status["exchanges"]["responder"]
@@ -323,7 +323,7 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     )
     if run := run_line(status):
         yield f"run        {run}"
-    if result := result_text(status):
+    if result := result_line(status, status.get("serves")):
         yield f"result     {result}"
     yield f"id         {group_digits(status['node'])}"
     if status.get("privacy"):

@@ -143,17 +143,22 @@ class Remote:
 
 
 def find_member(
-    which: str | None, interfaces: Sequence[str], credentials: Credentials | None, avoided: str = ""
+    which: str | None,
+    interfaces: Sequence[str],
+    credentials: Credentials | None,
+    avoided: str = "",
+    swarm: str | None = None,
 ) -> Remote:
     """Return the running member with this name, id or address; without one, any of a desk's swarm.
 
     Args:
         avoided: the name or id of a member that is not to be taken unasked.
+        swarm: the name of the only one to look in.
 
     Raises:
         NetworkError: none answers, or the word fits several.
     """
-    found = system.run(find_running(which, interfaces, credentials, is_remote=True))
+    found = system.run(find_running(which, interfaces, credentials, swarm, is_remote=True))
     if which is None or not is_address(which):
         found = _of_own_swarms(found, which, is_desk=which is None and credentials is None)
     replies = [(one, group.credentials) for group in found for one in system.run(_statuses(group))]

@@ -10,6 +10,7 @@ from typing import Any
 from p2pfl.core.results.listing import Listing
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.score import Score
+from p2pfl.models.held_out import CLEARLY, lead
 from p2pfl.models.score_watch import figure_of, least_fall
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text
@@ -75,7 +76,9 @@ def _doubt_of_best(best: Score, replaced: Score | None) -> str:
     if replaced is None or (best.is_comparable(replaced) and _is_far_below(replaced, best)):
         return ""
     if _are_of_same_rows(best, replaced):
-        return "it scores about as the one that it replaces"
+        # an overfitted model may keep its accuracy, and differ only in the loss
+        is_ahead = lead(best, replaced).loss > CLEARLY
+        return "" if is_ahead else "it scores about as the one that it replaces"
     return (
         "" if best.test_set else "a loop, and p2pfl up to 0.14, choose it anew on other test data"
     )

@@ -118,7 +118,11 @@ def _named(which: str, search: _Search, *, must_run: bool = False) -> Target:
             raise ConfigError(f"{which} is a path on this device, which needs no key; leave it out")
         return _remote(which, search)
     if is_path:
-        return Local(path_of(which, must_run=must_run))
+        path, (swarm, _, name) = path_of(which, must_run=must_run), which.partition("/")
+        # a member's status names it as SWARM/NAME, in commands that a desk's user copies too
+        if name and not os.path.lexists(path) and swarm in {one.swarm for one in own_keys().desks}:
+            return _remote(name, search, swarm=swarm)
+        return Local(path)
     own, state_dir = own_keys(), state_dir_of(which, must_run=must_run)
     if state_dir is not None and not _is_members_name(which, state_dir, own.desks):
         return Local(state_dir)
@@ -166,10 +170,12 @@ def _is_members_name(which: str, state_dir: Path, desks: Sequence[Desk]) -> bool
     )
 
 
-def _remote(which: str | None, search: _Search, avoided: str = "") -> Target:
+def _remote(
+    which: str | None, search: _Search, avoided: str = "", swarm: str | None = None
+) -> Target:
     from p2pfl.cli.remote import find_member
 
-    return find_member(which, search.interfaces, search.credentials, avoided)
+    return find_member(which, search.interfaces, search.credentials, avoided, swarm)
 
 
 def _running(at: str | None, search: _Search, options: Mapping[str, Any]) -> Target:

@@ -26,7 +26,7 @@ from p2pfl.dashboard.view import (
     format_value,
     number,
 )
-from p2pfl.dashboard.wording import result_text, run_line
+from p2pfl.dashboard.wording import result_line, run_line
 from p2pfl.support.text import printable
 
 POINTS_MAX = 800
@@ -128,7 +128,8 @@ class View:
         alarms = (f"alarm at {text}" for text in raw.get("alarms", ()))
         notices = *raw["warnings"], *alarms, *raw["throttled"], *raw.get("replaced", ())
         self.notices = [printable(text) for text in notices]
-        self.progress = [text for text in (run_line(raw), result_text(raw)) if text]
+        serves = next((one.get("serves") for one in raw["nodes"] if one["node"] == self.node), None)
+        self.progress = [text for text in (run_line(raw), result_line(raw, serves)) if text]
         self.at = _time(raw["at"])
         self.events = [
             (_time(one["at"]), printable(f"{self.label(one['node'])} {one['kind']}{detail}"))

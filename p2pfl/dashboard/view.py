@@ -145,7 +145,7 @@ SWARM = (
     Field("reporting", "reporting", "share of the nodes that have an accuracy", "ratio"),
     Field("mean_accuracy", "accuracy", "mean accuracy of reporting nodes", "ratio"),
     Field("worst_tenth_accuracy", "worst tenth", "mean accuracy of the worst tenth", "ratio"),
-    Field("mean_loss", "loss", "mean loss of reporting nodes", "number"),
+    Field("mean_loss", "training loss", "mean loss of reporting nodes", "number"),
     Field("consensus_distance", "consensus distance", "how far models are apart, rms", "number"),
 )
 """Figures of the whole swarm."""

@@ -133,6 +133,15 @@ def result_text(status: Mapping[str, Any]) -> str:
     return printable(f"model {result['id']} of {trainers}{score}")
 
 
+def result_line(status: Mapping[str, Any], serves: object) -> str:
+    """As `result_text`, for a node that serves the model of this name."""
+    text = result_text(status)
+    is_final = ((progress_of(status) or {}).get("result") or {}).get("is_final", True)
+    if serves == "best" and not is_final:
+        return f"{text}; predictions and exports take the earlier model 'best' instead"
+    return text
+
+
 def describe_exchange(event: Exchanged) -> str:
     """Describe the outcome of an exchange."""
     if event.outcome == Outcome.FLOW:

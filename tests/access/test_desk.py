@@ -102,6 +102,8 @@ async def test_after_one_code_it_watches_exports_restores_and_sets_the_rate(devi
     said = await typed("restore", "boris", "initial")
     assert "taken over by anna" in said
     await typed(*said.partition("to undo this: p2pfl ")[2].splitlines()[0].split())
+    assert "latest" in await typed("models", "shop/boris")  # as a status names its node
+    assert "attic/boris" in await refused("models", "attic/boris")
     assert anna.status()["generation"] == 2
     assert "anna (" in await typed("deny", "anna")  # which anna itself would refuse
     assert "on a member's device" in await refused("lock-out", "anna")

@@ -21,6 +21,15 @@ def names(found: View, column: str, **options: Any) -> list[str]:
     return [row[0] for row in found.rows(by, **options).values()]
 
 
+@pytest.mark.parametrize(("serves", "is_passed_over"), [("best", True), ("mean", False)])
+def test_a_seal_is_not_shown_as_the_model_in_use_while_the_best_is(serves, is_passed_over) -> None:
+    result = {"id": "8ea96bf55410", "sites": ["anna"], "score": "", "is_final": False}
+    progress = {"state": "training", "text": "", "result": result}
+    found = parsed_view(nodes=[node_row(0, is_self=True, serves=serves)], progress=progress)
+    (line,) = found.progress
+    assert line.startswith("model 8ea96bf55410 of anna") and ("'best'" in line) == is_passed_over
+
+
 def test_the_plain_table_shows_the_whole_view() -> None:
     nodes = [
         node_row(0, is_self=True),
@@ -35,7 +44,7 @@ def test_the_plain_table_shows_the_whole_view() -> None:
         "chloe  dead      1 s    -         0.52  1,020",
         "2:00:00",
         "denied by this node's owner",
-        "accuracy 0.875, loss 0.52, consensus distance 2.5",
+        "accuracy 0.875, training loss 0.52, consensus distance 2.5",
         "100 kB/s in, 200 kB/s out, 1.25 exchanges/s at anna",
         "notice    its clock is wrong",
         "notice    quiet hours",
@@ -72,7 +81,7 @@ def test_equal_names_are_told_apart() -> None:
 def test_a_line_counts_rumoured_members_and_needs_no_estimates() -> None:
     text = parsed_view(nodes=[node_row(0), *heard_of(20)], unlisted=312, overall=None).line()
     assert "  1 node: 1 training, and 332 only heard of  " in text
-    assert "accuracy -, loss -, consensus distance -" in text
+    assert "accuracy -, training loss -, consensus distance -" in text
 
 
 VALUES = st.none() | st.integers() | st.floats() | st.text() | st.lists(st.integers())

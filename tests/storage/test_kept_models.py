@@ -35,9 +35,9 @@ class Disk:
             ModelDirectory(path, self.checkpoints), budget_bytes, lambda: self.now
         )
 
-    def add(self, reason, age, accuracy=None, apart=0):
+    def add(self, reason, age, accuracy=None, apart=0, score=None):
         self.now = float(steps_of(age) + 1000 * generation_of(age))
-        score = None if accuracy is None else Score(accuracy, 1.0, 100)
+        score = score if accuracy is None else Score(accuracy, 1.0, 100)
         provenance = Provenance(self.now, age, BOTH, apart, score)
         saved = Checkpoint(
             np.full(1000, age, np.float32), None, None, age, age, 1, provenance=provenance
@@ -161,6 +161,14 @@ def test_restore_doubts_a_best_model_that_0_14_may_have_chosen_anew(state):
     said = output("restore", state, "best")
     assert "not known to be of the same rows" in said
     assert "may be spoilt: a loop, and p2pfl up to 0.14, choose it anew" in said
+
+
+@pytest.mark.parametrize(("loss", "is_doubted"), [(5.12, True), (5.5, False)])
+def test_restore_does_not_doubt_a_best_model_with_a_clearly_lower_loss(state, loss, is_doubted):
+    disk = Disk(state)
+    disk.add("best", 600, score=Score(0.128, 5.1, 673, test_set=1.0))
+    disk.add("latest", 700, score=Score(0.122, loss, 673, test_set=1.0))
+    assert ("may be spoilt" in output("restore", state, "best")) == is_doubted
 
 
 @pytest.mark.parametrize(
