@@ -159,7 +159,7 @@ class ScoreWatch:
         margin = least_fall(peak, _variance(score, r2))
         self._judge_fall(score, level, margin, changes, now)
         if score.accuracy is not None and chance is not None and chance < 1:
-            self._judge_chance(level, chance, age, changes, now)
+            self._judge_chance(level, score, chance, age, changes, now)
 
     def _judge_fall(
         self, score: Score, level: float, margin: float, changes: Iterable[MemberChange], now: float
@@ -192,9 +192,17 @@ class ScoreWatch:
             self.warnings[FALL] = f"{what}; {who}; {advice}"
 
     def _judge_chance(
-        self, level: float, chance: float, age: int, changes: Iterable[MemberChange], now: float
+        self,
+        level: float,
+        score: Score,
+        chance: float,
+        age: int,
+        changes: Iterable[MemberChange],
+        now: float,
     ) -> None:
-        if level > chance + _CHANCE_MARGIN * (1 - chance):
+        # among thousands of words, a healthy model may never go that share of the way
+        clear_lead = chance / 2 + 3 * math.sqrt(chance * (1 - chance) / max(score.samples, 1))
+        if level > chance + min(_CHANCE_MARGIN * (1 - chance), clear_lead):
             self._at_chance_since = None
             self.warnings.pop(CHANCE, None)
             return

@@ -57,3 +57,16 @@ def test_an_overloaded_member_is_named_in_place_of_the_momentum():
     for text in watch.warnings.values():
         assert text.endswith("; 'pi' is overloaded")
         assert "momentum" not in text
+
+
+@pytest.mark.parametrize(
+    ("accuracy", "samples", "is_warned"),
+    [(0.14, 3000, False), (0.09, 3000, True), (0.14, 50, True)],
+)
+def test_a_next_word_model_well_above_its_commonest_word_is_not_at_chance(
+    accuracy, samples, is_warned
+):
+    watch = ScoreWatch()
+    for now in range(60):
+        watch.record(Score(accuracy, 4.5, samples), 0.07, 1000, [], now)
+    assert bool(watch.warnings) == is_warned
