@@ -52,6 +52,8 @@ class Weights:
         values: (d,) float32, which are owned from now on.
 
     Attributes:
+        size: the number of values, d.
+        arrays: where `writable` lies; only `place_on` changes that.
         age: the training steps that are in the weights, with their generation.
         lineage: rises when the weights no longer stem from the earlier ones.
         version: rises whenever they change.
@@ -65,22 +67,13 @@ class Weights:
         self.lineage = self.version = 0
         self.before_replacement: list[Callable[[int, Cause], None]] = []
         self.after_replacement: list[Callable[[Cause], None]] = []
-        self._placed = Placed(values, HOST)
-
-    @property
-    def size(self) -> int:
-        """The number of values, d."""
-        return len(self._placed.values)
+        self.arrays: Arrays = HOST
+        self.move_to(values)
 
     @property
     def nbytes(self) -> int:
         """The memory that the values take."""
         return 4 * self.size
-
-    @property
-    def arrays(self) -> Arrays:
-        """Where `writable` lies."""
-        return self._placed.arrays
 
     def read(self) -> Vector:
         """Return a read-only view of the values, (d,) float32; copy what you want to keep.
@@ -122,15 +115,15 @@ class Weights:
     def on_written(self) -> None:
         """Take note that the values or their age have changed, so that earlier copies are old."""
         self.version += 1
-        self._placed.on_written()
+        self._placed.writes += 1
 
     def place_on(self, arrays: Arrays) -> None:
         """Go on with the same values where these arrays compute; no work may be changing them."""
-        self._placed = self._placed.placed_on(arrays)
+        self._placed, self.arrays = self._placed.placed_on(arrays), arrays
 
     def move_to(self, values: Vector) -> None:
         """Go on with the same lineage in another array, (d,) float32, and leave the old one."""
-        self._placed = Placed(values, self.arrays)
+        self._placed, self.size = Placed(values, self.arrays), values.size
 
     def begin_lineage(self) -> None:
         """Take note that unrelated values were written in place of the earlier ones."""

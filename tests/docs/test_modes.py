@@ -171,8 +171,11 @@ def state_of(column, folder):
 
 def predictions(column, folder):
     state, rows = state_of(column, folder), write(folder / "a.csv", patients(20))
-    served = refusal("serve", state, "--port", 0)
-    return [refusal("predict", state, rows), refusal("score", state, rows), served]
+    return [refusal("predict", state, rows), refusal("score", state, rows)]
+
+
+def serving(column, folder):
+    return refusal("serve", state_of(column, folder), "--port", 0)
 
 
 def as_onnx(column, folder):
@@ -206,7 +209,8 @@ ATTEMPTS = {
         lambda column, folder: refusal("report", state_of(column, folder)),
         "seal",
     ),
-    "predict, score and serve": (predictions, "table"),
+    "predict and score": (predictions, "table"),
+    "serve": (serving, "give --task FILE"),
     "export as ONNX": (as_onnx, "torch.onnx.export|holds texts"),
 }
 """For each row of the table: how to try it, and what the refusal has to say."""

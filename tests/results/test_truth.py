@@ -211,7 +211,9 @@ def test_the_best_model_outlives_a_new_spec(tmp_path):
 
     before, after = run.play(script)
     assert after.layout != before.layout
-    assert after.provenance.score.accuracy >= before.provenance.score.accuracy
+    kept, first = after.provenance.score, before.provenance.score
+    assert kept.loss <= first.loss
+    assert (first.accuracy - kept.accuracy) * kept.samples <= 1, "a lower loss may cost a row"
 
 
 @pytest.mark.slow

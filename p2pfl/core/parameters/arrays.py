@@ -177,7 +177,8 @@ class Placed:
         there: what stands for them, if they need not be put there.
 
     Attributes:
-        values: to be changed in place; `on_written` must follow.
+        values: to be changed in place.
+        writes: whoever has changed them raises it.
         view: what `read` returns, which may be out of date until then.
     """
 
@@ -185,7 +186,7 @@ class Placed:
         self.arrays = arrays
         self.values: Array = arrays.put(values) if there is None else there
         self._on_host, self.view = values, read_only(values)
-        self._written = self._read = 0
+        self.writes = self._read = 0
 
     @classmethod
     def blank(cls, size: int, arrays: Arrays) -> Placed:
@@ -193,18 +194,14 @@ class Placed:
         with arrays.working():
             return cls(HOST.empty(size), arrays, None if arrays is HOST else arrays.empty(size))
 
-    def on_written(self) -> None:
-        """Take note that the values have changed."""
-        self._written += 1
-
     def read(self) -> Vector:
         """Return a read-only view on the host, which is always the same object.
 
         It follows changes in place: at once on the host, and from a device with each call.
         """
-        if self.arrays is not HOST and (written := self._written) != self._read:
+        if self.arrays is not HOST and (writes := self.writes) != self._read:
             self.arrays.get_into(self.values, self._on_host)
-            self._read = written
+            self._read = writes
         return self.view
 
     def placed_on(self, arrays: Arrays) -> Placed:

@@ -108,7 +108,7 @@ class Pace:
 
     def begin_cycle(self, now: float, *, was_called: bool = False) -> int:
         """Plan a cycle, and return K; for a loop that is only a limit."""
-        train, cost_s = self._train, self.cost_s
+        train, cost_s = self._train, median_low(self._costs)
         training_s, by_line_s, alone_s = self._usual_s, 0.0, self._usual_s
         self._least_s, steps_max = self.floor_s, self._steps_max
         has_free_steps = not self._is_loop and train.is_auto("steps_max")
@@ -194,7 +194,7 @@ class Pace:
         """Whether a further exchange fits into a cycle that the budget need not lengthen."""
         shortest_s = max(self._usual_s, self.floor_s, self.step_s)
         # its peers do likewise, so the node will also answer one more
-        cost_s = self.cost_s + 2 * self._spent_s
+        cost_s = median_low(self._costs) + 2 * self._spent_s
         return cost_s <= SHARE * self._processor_share * shortest_s
 
     # --- those of peers ---------------------------------------------------------------------------

@@ -290,7 +290,7 @@ class Trainer:
         swarm = SwarmView(self.peers.trainers(), self.masses.are_in_force)
         delta = rule.scale(update.movement or update.delta, swarm)
         if (watch := self._statistics) is not None:
-            moved = state.arrays.on_host(delta)[watch.span]
+            moved = state.weights.arrays.on_host(delta)[watch.span]
             watch.record(state.weights.at(watch.span), moved, update.steps)
         if self.before_update is not None:
             with self.pace.work:  # it copies the mean
@@ -300,7 +300,7 @@ class Trainer:
         with self.pace.work:  # the learner or a caller may be waiting, so others get few turns
             await drive(islice(adding, 0, None, _CHUNKS_PER_TURN))
         may_move = self.learner.is_lean and state.robust is None
-        if may_move and (arrays := self.learner.arrays()) is not state.arrays:
+        if may_move and (arrays := self.learner.arrays()) is not state.weights.arrays:
             state.place_on(arrays)
         if update.movement is not None:
             update.movement.release()

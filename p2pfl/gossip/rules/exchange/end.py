@@ -121,7 +121,7 @@ class End(Replica):
 
     def end_training(self) -> None:
         """As `Replica.end_training`; exchanges that are under way end on the old array."""
-        if self.arrays is not HOST:
+        if self.weights.arrays is not HOST:
             self.weights.place_on(HOST)
         if self.mixes or list(self.open_exchanges):
             self.weights.replace(self.weights.copy(), self.age, Cause.COMMON_MODEL)
@@ -183,7 +183,7 @@ class End(Replica):
             importance=self.surroundings.importance(peer),
             sent=sent,
             shapes=shapes,
-            arrays=self.arrays,
+            arrays=self.weights.arrays,
         )
         return [watcher]
 

@@ -78,7 +78,7 @@ class InitiatorEnd(End):
         data = np.empty(shapes.request_nbytes, np.uint8)
         exchange.asked = Asked(side, np.empty(shapes.basis_at.stop, np.uint8), [])
         encoded = Encoded(LOW_RANK, data.size, data, shapes=shapes.packed)
-        work = self.arrays.stepwise(
+        work = self.weights.arrays.stepwise(
             low_rank_flows.request_work(exchange.asked, self.x, data, self._rng)
         )
         return Snapshot(encoded, self.weights.version, self.age, self.own_steps, now, work, users=1)
@@ -196,11 +196,14 @@ class InitiatorEnd(End):
 
         def finalize(_: bool) -> None:
             exchange.is_settling = False
-            self._on_flow_ended(exchange.part)
+            self._flows_under_way -= 1
+            self._on_mixed(exchange.part)
 
         if asked is not None:
-            end = Receiver(self.x, norm, watchers, taken, self.arrays)
-            work = self.arrays.stepwise(low_rank_flows.subtract(asked, payload.data, end, close))
+            end = Receiver(self.x, norm, watchers, taken, self.weights.arrays)
+            work = self.weights.arrays.stepwise(
+                low_rank_flows.subtract(asked, payload.data, end, close)
+            )
             return WholeMixing(payload, work, finalize)
         if exchange.part:
             watchers += self.link_policy.repeats.watchers(exchange.part, flow.weight)

@@ -229,7 +229,7 @@ class Replica:
 
     def _values(self, part: bytes = b"") -> Any:
         """Return the `Values` of a part of x, for code that works on the host."""
-        return self.arrays.on_host(values_of(self.x, part))
+        return self.weights.arrays.on_host(values_of(self.x, part) if part else self.x)
 
     def model(self, codec: str, part: bytes = b"") -> tuple[Model, Mixing | None]:
         """Reply to a `Pull` with the weights, or without a payload while the model is untrained."""
@@ -247,7 +247,7 @@ class Replica:
 
     def _encoding(self, encoded: Encoded, weights: Vector | None = None) -> Mixing:
         """Return the work of encoding these weights, or the current ones, into `encoded`."""
-        whole, arrays = (self.x, self.arrays) if weights is None else (weights, HOST)
+        whole, arrays = (self.x, self.weights.arrays) if weights is None else (weights, HOST)
         is_in_blocks = encoded.part or encoded.codec == NEAR
         x = arrays.on_host(Part(whole, encoded.part) if is_in_blocks else whole)
 
@@ -293,7 +293,7 @@ class Replica:
             cycle_steps: of the whole cycle, if the update is only a part of it.
         """
         adding = self._apply(delta, steps, learning_rate, lineage, share, cycle_steps)
-        return self.arrays.stepwise(adding)
+        return self.weights.arrays.stepwise(adding)
 
     def _apply(
         self,
@@ -330,10 +330,10 @@ class Replica:
         if self.filter.has_scale:
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
             of_x = 0.0
-            for at in chunks(self.weights.size, self.arrays.batch):
+            for at in chunks(self.weights.size, self.weights.arrays.batch):
                 if at.start:
                     yield
-                of_x += self.arrays.squared(self.x[at])
+                of_x += self.weights.arrays.squared(self.x[at])
             self.distances.record_norm(math.sqrt(of_x))
 
     def count_steps(self, steps: int, seconds: float) -> None:
@@ -365,10 +365,6 @@ class Replica:
                 x[at] += moved[at]
                 yield
             self._on_mixed(b"")
-
-    def _on_flow_ended(self, part: bytes) -> None:
-        self._flows_under_way -= 1
-        self._on_mixed(part)
 
     def _on_mixed(self, part: bytes) -> None:
         self.weights.on_written()

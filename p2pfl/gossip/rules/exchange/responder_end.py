@@ -242,7 +242,8 @@ class ResponderEnd(End):
         def finalize(is_whole: bool) -> None:
             cached.is_mixing = False
             self._is_projecting &= shapes is None
-            self._on_flow_ended(received.part)
+            self._flows_under_way -= 1
+            self._on_mixed(received.part)
             if is_whole:
                 self.filter.on_mixed(norm.norm / weight)
 
@@ -251,12 +252,12 @@ class ResponderEnd(End):
         watchers = self._watchers(peer, flow, taken, shapes)
         result = MixResult(Outcome.FLOW, weight, delay, norm)
         if shapes is not None:
-            end = Receiver(self.x, norm, watchers, taken, self.arrays)
+            end = Receiver(self.x, norm, watchers, taken, self.weights.arrays)
             work = low_rank_flows.answer(shapes, received.data, weight, end, payload.data)
             self._is_projecting = True
-            return flow, result, WholeMixing(received, self.arrays.stepwise(work), finalize)
+            return flow, result, WholeMixing(received, self.weights.arrays.stepwise(work), finalize)
         if received.codec == NEAR:
-            part = self.arrays.on_host(Part(self.x, received.part))
+            part = self.weights.arrays.on_host(Part(self.x, received.part))
             step = add_near_flow_step(
                 part, received, payload, weight, self.ranges, norm, watchers, taken
             )

@@ -115,7 +115,9 @@ class SwarmMean:
             with arrays.working():
                 placed.values[:], self.models_seen = x, 0
             self._unit_steps = _alike(size, age)
-        own, mean = values_of(x, part), values_of(placed.values, part)
+        own, mean = x, placed.values
+        if part:
+            own, mean = values_of(own, part), values_of(mean, part)
         if sent is not None:
             own, taken = arrays.put(sent), 0.0
         horizon = min(1 + self.models_seen / _YOUTH, _HORIZON)
@@ -125,7 +127,7 @@ class SwarmMean:
         self.age = age
         with arrays.working():
             self._renew_outdated(placed.values, x, part, horizon)
-        placed.on_written()
+        placed.writes += 1
         far = reach * _LOW_RANK_REACH if shapes else reach
 
         def watching(at: slice, flow: Array, sign: int) -> None:
@@ -141,7 +143,7 @@ class SwarmMean:
                 move = arrays.finite_or_zeros(move)  # x may have overflowed, and is rolled back
                 move *= min(importance / horizon, 1)
                 mean[at] += move
-            placed.on_written()
+            placed.writes += 1
 
         return watching
 
@@ -172,7 +174,7 @@ class SwarmMean:
 def _approach(mean: Placed, x: Array, share: float) -> Generator[None]:
     for at in chunks(len(x), mean.arrays.batch):
         mean.values[at] += mean.arrays.finite_or_zeros(x[at] - mean.values[at]) * share
-        mean.on_written()
+        mean.writes += 1
         yield
 
 
