@@ -68,6 +68,7 @@ class Weights:
         self.before_replacement: list[Callable[[int, Cause], None]] = []
         self.after_replacement: list[Callable[[Cause], None]] = []
         self.arrays: Arrays = HOST
+        self._placed: Placed
         self.move_to(values)
 
     @property

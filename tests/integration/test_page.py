@@ -44,7 +44,7 @@ async def test_a_browser_sees_a_node_die_come_back_and_leave(nodes: Nodes) -> No
         # the page outlives its node, which comes back at the same address
         at = anna.address
         await anna.kill()
-        await page.get_by_text("the node is gone").first.wait_for()
+        await page.get_by_text("no answer from the node").first.wait_for()
         anna.start()
         await anna.ready()
         assert anna.address == at
