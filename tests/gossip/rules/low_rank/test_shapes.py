@@ -33,7 +33,9 @@ def test_chunks_cover_each_trained_value_once_and_a_peer_reads_the_same_division
         assert [one.at.start for one in pieces] == [0, *(one.at.stop for one in pieces[:-1])]
         done += pieces[-1].at.stop
     assert done == layout.trained_size == shapes.statistics.start
-    assert vars(unpack_shapes(shapes.packed, layout.size)) == vars(shapes)
+    read = unpack_shapes.__wrapped__(shapes.packed, layout.size)  # not one that others have used
+    assert read.batches(CHUNK) == shapes.batches(CHUNK)
+    assert vars(read) == vars(shapes)
 
 
 def test_only_matrices_that_gain_are_projected():
