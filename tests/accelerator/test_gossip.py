@@ -196,7 +196,7 @@ def test_a_replacement_goes_to_the_device():
     assert (state.swarm_model() == 1).all()
 
 
-@pytest.mark.skipif(not IS_REAL, reason="the stand-in records the kernels of all threads")
+@pytest.mark.skipif(not IS_REAL, reason="needs a GPU: the stand-in captures all threads")
 def test_a_script_captures_a_graph_while_the_node_exchanges(device):
     ones = torch.ones(4, device=NAME)
 
