@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from p2pfl.products.loading import load
     from p2pfl.scenario.spec import Scenario
 
-__version__ = "0.18.0"
+__version__ = "0.19.0"
 __all__ = [
     "DeviceConfig",
     "Layout",

@@ -343,13 +343,13 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
     for run in runs:
         if run.id in done and not reasons[run.id]:
             reasons[run.id] = _correction_after_0_15(run.cell.scenario, done[run.id])
-    old = [run for run in runs if run.id in done and is_before((0, 18), done[run.id])]
+    old = [run for run in runs if run.id in done and is_before((0, 19), done[run.id])]
     for run in old:
         if is_before((0, 6), done[run.id]):
             reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
     if len(old) < len(runs) or any(reasons.values()):
         for run in old:
-            reasons[run.id] = reasons[run.id] or "runs before 0.18 do not compare with new ones"
+            reasons[run.id] = reasons[run.id] or "runs before 0.19 do not compare with new ones"
     return {name: reason for name, reason in reasons.items() if reason}
 
 
