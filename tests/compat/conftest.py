@@ -43,7 +43,7 @@ def release(request, tmp_path, monkeypatch):
     here = json.dumps(f"{folder}{os.sep}").strip('"').encode()
     for file in folder.rglob("*.json"):
         file.write_bytes(file.read_bytes().replace(b"$HERE/", here))
-    for pattern in "*.key", "*keyring.json", ".code-*":
+    for pattern in "*.key", "*keyring*.json", ".code-*", ".changed-*", ".desk-*":
         for secret in folder.rglob(pattern):
             secret.chmod(0o600)  # git keeps no mode
     monkeypatch.chdir(folder)
