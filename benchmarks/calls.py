@@ -3,14 +3,17 @@
     python benchmarks/calls.py [PART ...] [--sizes small large] [--against COMMIT] [--repeats 3]
 
 Each call is a new process with its bytecode cached, and the two sides take turns to go first. Both
-run on loopback with their own defaults, so a swarm is closed here and open in 0.17. CPU time
-includes children, and other work on the machine changes it far less than the wall clock.
+run on loopback with their own defaults. CPU time includes children, and other work on the machine
+changes it far less than the wall clock. A call that the other commit lacks has no ratio.
 
 A small input is three nodes or a model of a few thousand weights. A large one is 50 nodes in the
 simulator, and six million weights elsewhere.
 
     commands     `node` from its start to its first exchange and its stop, and other commands at
                  its peer, whose own time is not counted
+    desk         a device without a node pairs by a code, and gives commands to a member
+    model        what is done with the model of a stopped node: `stats`, `export --mine`, and
+                 `serve` and `p2pfl.load` up to their first prediction
     start_node   one node starts, trains two cycles, saves and stops
     join         two torch processes take the same steps, by epochs and by gossip
     swarm        pytest with this fixture: a crash and a restart in three simulated seconds
@@ -22,13 +25,15 @@ simulator, and six million weights elsewhere.
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import subprocess
 import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
@@ -37,7 +42,7 @@ from typing import Any, NamedTuple
 from _shared.commit import checked_out
 from _shared.report import finish, progress, table
 
-_LAST_RELEASE = "9b450e07"
+_LAST_RELEASE = "8d5f6b92"
 _LARGE_TASK = """
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.numpy_learner import MLP
@@ -68,6 +73,11 @@ async def main(swarm, task):
         await node.stopped()
 
 asyncio.run(main(*sys.argv[1:]))
+"""
+_LOAD = """
+import sys, numpy, p2pfl
+
+p2pfl.load(sys.argv[1], task=sys.argv[2]).predict(numpy.zeros((1, 64), numpy.float32))
 """
 _JOIN = """
 import sys, time, p2pfl, torch
@@ -142,6 +152,14 @@ class Bench:
             "OMP_NUM_THREADS": "1",  # idle threads of a pool spin, which counts as CPU time
         }
 
+    def has(self, module: str) -> bool:
+        """Whether the package of this side has that file, and so the calls that it serves."""
+        return (self.package / "p2pfl" / module).exists()
+
+    def move_to(self, device: str) -> None:
+        """Give later calls a state of their own, as on another device."""
+        self._variables["XDG_STATE_HOME"] = str(self.folder / device)
+
     def write(self, name: str, text: str) -> str:
         (self.folder / name).write_text(text)
         return name
@@ -156,12 +174,23 @@ class Bench:
         self._stack.callback(process.kill)
         return process
 
-    def time(self, *calls: list[str], stop_after: Callable[[], None] | None = None) -> Cost:
+    def line_of(self, process: subprocess.Popen[str]) -> str:
+        """Wait for the next line of a process whose output is a pipe."""
+        line = process.stdout.readline() if process.stdout else ""
+        self.require(bool(line))
+        return line.strip()
+
+    def time(
+        self,
+        *calls: list[str],
+        stop_after: Callable[[subprocess.Popen[str]], object] | None = None,
+        **pipes: Any,
+    ) -> Cost:
         """Run these calls of Python at once, to their end or until `stop_after` returns."""
         began, usages = time.monotonic(), []
-        processes = [self.start(*words) for words in calls]
+        processes = [self.start(*words, **pipes) for words in calls]
         if stop_after:
-            stop_after()
+            stop_after(processes[0])
             processes[0].terminate()
         for process in processes:
             _, status, usage = os.wait4(process.pid, 0)
@@ -191,24 +220,56 @@ def _pytest(bench: Bench, test: str) -> Cost:
     return bench.time(["-m", "pytest", *plugins, "--basetemp", "temporary", file])
 
 
+def _start_anna(bench: Bench) -> subprocess.Popen[str]:
+    """Start a node whose time is not counted; it prints a line at its first exchange."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    anna = bench.start("-c", _PEER, bench.swarm, bench.task, **pipes)
+    bench.line_of(anna)
+    return anna
+
+
 def commands(bench: Bench) -> Costs:
     if bench.size == "small":
         yield "--help", bench.time(_p2pfl("--help"))
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    peer = bench.start("-c", _PEER, bench.swarm, bench.task, **pipes)
-
-    def next_line() -> None:
-        bench.require(bool(peer.stdout and peer.stdout.readline()))
-
-    next_line()
+    anna = _start_anna(bench)
     node = f"node {bench.task} --swarm {bench.swarm} --name boris --interface lo"
-    yield "node", bench.time(_p2pfl(node), stop_after=next_line)
-    lines = ["status anna", "export anna model.npz", "models anna"]
-    lines.append(f"doctor --swarm {bench.swarm} --interface lo --seconds 0.5")
-    if (bench.package / "p2pfl/cli/pair.py").exists():
-        lines.append("pair --at anna")
+    yield "node", bench.time(_p2pfl(node), stop_after=lambda _: bench.line_of(anna))
+    lines = ["status anna", "watch anna --once", "export anna model.npz", "models anna"]
+    lines += [f"doctor --swarm {bench.swarm} --interface lo --seconds 0.5", "pair --at anna"]
+    if bench.has("cli/rate.py"):
+        lines.append("rate 0.01")
     for line in lines:
         yield line.split()[0], bench.time(_p2pfl(line))
+
+
+def desk(bench: Bench) -> Costs:
+    if not bench.has("cli/desk.py"):
+        return
+    _start_anna(bench)
+    code = bench.line_of(bench.start(*_p2pfl("pair"), stdout=subprocess.PIPE))
+    bench.move_to("desk")
+    yield "watch --join", bench.time(_p2pfl(f"watch --join {code} --once --interface lo"))
+    for line in ("status anna", "export anna model.npz", "rate 0.01"):
+        yield f"{line.split()[0]} at a desk", bench.time(_p2pfl(f"{line} --interface lo"))
+
+
+def model(bench: Bench) -> Costs:
+    def predict(server: subprocess.Popen[str]) -> None:
+        while "/v1/predict" not in (line := bench.line_of(server)):
+            pass
+        with closing(HTTPConnection(line.partition("://")[2].partition("/")[0])) as connection:
+            connection.request("POST", "/v1/predict", json.dumps([[0] * 64]))
+            bench.require(connection.getresponse().status == 200)
+
+    node = f"node {bench.task} --swarm {bench.swarm} --state-dir anna --interface lo --cycles 2"
+    bench.time(_p2pfl(node))
+    task = f"--task {bench.task}"
+    yield "export --mine", bench.time(_p2pfl(f"export anna mine.npz --mine --steps 100 {task}"))
+    if bench.has("cli/device_stats.py"):
+        yield "stats --task", bench.time(_p2pfl(f"stats anna {task}"))
+        serve = _p2pfl(f"serve anna {task} --port 0")
+        yield "serve --task", bench.time(serve, stop_after=predict, stdout=subprocess.PIPE)
+        yield "load", bench.time(["-c", _LOAD, "anna", bench.task])
 
 
 def start_node(bench: Bench) -> Costs:
@@ -242,7 +303,10 @@ def ring_16(bench: Bench) -> Costs:
         yield "run ring-16", bench.time([*_p2pfl("run"), str(file)])
 
 
-PARTS = {part.__name__: part for part in (commands, start_node, join, swarm, live_swarm, run)}
+PARTS = {
+    part.__name__: part
+    for part in (commands, desk, model, start_node, join, swarm, live_swarm, run)
+}
 PARTS["ring-16"] = ring_16
 
 
@@ -278,7 +342,7 @@ def main() -> None:
     parser.add_argument("parts", nargs="*", metavar="PART", help="by default all")
     parser.add_argument("--sizes", nargs="+", choices=sizes, default=sizes)
     parser.add_argument(
-        "--against", metavar="COMMIT", default=_LAST_RELEASE, help="by default 0.17"
+        "--against", metavar="COMMIT", default=_LAST_RELEASE, help="by default the last release"
     )
     parser.add_argument("--repeats", type=int, default=3, help="turns of each side")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
