@@ -44,14 +44,28 @@ UNUSED = (
 
 
 @pytest.fixture(scope="module")
-def modules_of_plain_node(tmp_path_factory):
-    command = [sys.executable, "-c", PLAIN_NODE, tmp_path_factory.mktemp("state")]
+def state_dir(tmp_path_factory):
+    return tmp_path_factory.mktemp("state")
+
+
+@pytest.fixture(scope="module")
+def modules_of_plain_node(state_dir):
+    command = [sys.executable, "-c", PLAIN_NODE, state_dir]
     return json.loads(subprocess.check_output(command, text=True))
 
 
 @pytest.mark.slow
 def test_a_plain_node_imports_no_feature_that_it_does_not_use(modules_of_plain_node):
     assert [name for name in modules_of_plain_node if name.startswith(UNUSED)] == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("modules_of_plain_node")
+def test_a_command_at_a_node_of_this_device_imports_no_http(state_dir):
+    command = [sys.executable, "-X", "importtime", "-m", "p2pfl", "models", state_dir.name]
+    done = subprocess.run(command, cwd=state_dir.parent, capture_output=True, text=True, check=True)
+    assert "latest" in done.stdout and "numpy" in done.stderr
+    assert "aiohttp" not in done.stderr
 
 
 def calls_into_the_package(changes):

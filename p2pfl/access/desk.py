@@ -254,17 +254,16 @@ class Desk:
 def desks() -> list[Desk]:
     """Return this user's desks; a file that cannot be used gets a warning."""
     found = []
-    with suppress(OSError, StateError):
-        for file in sorted(files.users_states().glob("*/.desk-*.json")):
-            try:
-                stored = _Stored.model_validate_json(read_bounded(file, 2 * RING_BYTES_MAX))
-                check_private(file)
-            except OSError, ValidationError:
-                log.warning("%s is damaged, or of a later p2pfl; delete it, and %s", file, _PAIR)
-            except ConfigError as error:
-                log.warning("%s", error)
-            else:
-                found.append(Desk(stored))
+    for file in files.desk_files():
+        try:
+            stored = _Stored.model_validate_json(read_bounded(file, 2 * RING_BYTES_MAX))
+            check_private(file)
+        except OSError, ValidationError:
+            log.warning("%s is damaged, or of a later p2pfl; delete it, and %s", file, _PAIR)
+        except ConfigError as error:
+            log.warning("%s", error)
+        else:
+            found.append(Desk(stored))
     return found
 
 

@@ -121,6 +121,13 @@ def users_rings() -> dict[Path, Ring]:
     return found
 
 
+def desk_files() -> list[Path]:
+    """Return the files of this user's desks."""
+    with suppress(OSError, StateError):
+        return sorted(users_states().glob("*/.desk-*.json"))
+    return []
+
+
 def made_users_ring(swarm: str, work: str = "", first: Ring | None = None) -> Ring:
     """Return this user's ring for a swarm; if there is none yet, it is `first`, or has a new key.
 

@@ -107,6 +107,7 @@ class _Search:
 
 
 def _named(which: str, search: _Search, *, must_run: bool = False) -> Target:
+    from p2pfl.access.files import desk_files
     from p2pfl.cli.resolve import is_address, own_keys, path_of, state_dir_of
 
     is_path = os.sep in which or "/" in which or os.path.isfile(user_path(which)) or not which
@@ -123,7 +124,10 @@ def _named(which: str, search: _Search, *, must_run: bool = False) -> Target:
         if name and not os.path.lexists(path) and swarm in {one.swarm for one in own_keys().desks}:
             return _remote(name, search, swarm=swarm)
         return Local(path)
-    own, state_dir = own_keys(), state_dir_of(which, must_run=must_run)
+    state_dir = state_dir_of(which, must_run=must_run)
+    if state_dir is not None and not desk_files():  # before `own_keys`, which imports HTTP and TLS
+        return Local(state_dir)
+    own = own_keys()
     if state_dir is not None and not _is_members_name(which, state_dir, own.desks):
         return Local(state_dir)
     if not own.has_any:
