@@ -308,6 +308,7 @@ class NumpyLearner(Learner):
         self.layout = Layout(self._model.layout.entries, parts.facts)
         self._rng = np.random.default_rng(seed)
         self.base_rate = self._task.rate
+        self._output_shapes: dict[Shape, Shape] = {}
         if mechanism is None:  # a private cycle is one step
             self.cues = Cues(self.layout.size, time.thread_time)
         if parts.task.is_embedded:
@@ -440,19 +441,25 @@ class NumpyLearner(Learner):
         return total
 
     def _check_data(self, data: Data, where: str) -> tuple[Floats, Classes]:
-        """Convert the data for this model, and check their shapes on a few rows."""
+        """Convert the data for this model, and check their shapes on a few rows.
+
+        Each shape of a sample is tried once, since drawing the weights for it takes long.
+        """
         x, y = labelled(*as_arrays(data, "a numpy model"), where, type(self._model).__name__)
         x = x.astype(np.float32, copy=False)
-        try:
-            outputs = self._model.outputs(self.layout.views(self.initial()), x[:2])
-        except ValueError as error:
-            raise TaskError(
-                f"{where}: x of shape {x.shape} does not fit {self._model}: {error}"
-            ) from error
-        if outputs.ndim != 2 or y.max() >= outputs.shape[1]:
+        if x.shape[1:] not in self._output_shapes:
+            try:
+                outputs = self._model.outputs(self.layout.views(self.initial()), x[:2])
+            except ValueError as error:
+                raise TaskError(
+                    f"{where}: x of shape {x.shape} does not fit {self._model}: {error}"
+                ) from error
+            self._output_shapes[x.shape[1:]] = outputs.shape
+        shape = self._output_shapes[x.shape[1:]]
+        if len(shape) != 2 or y.max() >= shape[1]:
             raise TaskError(
                 f"{where}: y has class {y.max()}, {self._model} gives outputs of shape "
-                f"{outputs.shape}: classes must be 0 .. {outputs.shape[-1] - 1}"
+                f"{shape}: classes must be 0 .. {shape[-1] - 1}"
             )
         return x, y
 

@@ -97,3 +97,23 @@ def test_data_that_do_not_fit_the_model_are_refused_at_once(x, y, message, where
     given = {"train_data": lambda: good, "test_data": lambda: good} | {where: lambda: (x, y)}
     with pytest.raises(TaskError, match=rf"{where}\(\): " + message):
         build_learner(Task(name="made-up", model=lambda: MLP(6, 5, 3), **given), swarm="r", seed=0)
+
+
+def test_further_data_are_checked_without_drawing_the_weights_again():
+    draws = []
+
+    class Counted(MLP):
+        def initial(self, rng):
+            draws.append(rng)
+            return super().initial(rng)
+
+    good = np.zeros((4, 6)), np.zeros(4, int)
+    task = Task(
+        name="made-up", model=lambda: Counted(6, 3), train_data=lambda: good, test_data=lambda: good
+    )
+    learner = build_learner(task, swarm="r", seed=0)
+    draws.clear()
+    learner.use_test((np.ones((9, 6)), np.ones(9, int)))
+    with pytest.raises(TaskError, match="y has class 3"):
+        learner.use_test((np.ones((9, 6)), np.full(9, 3)))
+    assert draws == []
