@@ -87,8 +87,15 @@ def _first_sample(batch: Batch) -> Batch:
 
 
 def _predict(predictor: Predictor, batch: Batch) -> Any:
-    with user_errors("the model refuses these samples"), np.errstate(all="ignore"):
+    with user_errors(f"the model refuses these samples{_hint(batch)}"), np.errstate(all="ignore"):
         return predictor.predict(batch)
+
+
+def _hint(batch: Batch) -> str:
+    """Name the likely mistake, since a model's own error speaks of its matrices."""
+    if isinstance(batch, dict):
+        return " (if it takes no names, send the list alone)" if len(batch) == 1 else ""
+    return " (send a single one as [[...]])" if isinstance(batch[0], int | float) else ""
 
 
 def _size(outputs: Any) -> int:

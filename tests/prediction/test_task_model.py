@@ -156,7 +156,9 @@ async def test_a_bad_request_gets_a_sentence(trained, monkeypatch):
         "[[1, null, 3]]": "finite numbers",
         "[[1, NaN, 3]]": "finite numbers",
         "[" * 80 + "1" + "]" * 80: "finite numbers",
-        "[[1, 2]]": "the model refuses",
+        "[[1, 2]]": "the model refuses these samples: ",
+        "[1, 2, 3]": "send a single one as [[...]]",
+        '{"x": [[1, 2, 3]]}': "send the list alone",
         json.dumps(X[:6].tolist()): "12 numbers",
     }
 
