@@ -15,6 +15,7 @@ import p2pfl
 from p2pfl.core.wire.messages import Sync
 from p2pfl.scenario.load import load
 from p2pfl.scenario.sim_engine.stage_sim import simulate
+from tests.core.membership.views import receive, view
 from tests.node.peers.test_documents import notes, publish, start
 from tests.node.swarm import virtual
 
@@ -95,6 +96,33 @@ def test_a_simulated_cycle_takes_few_calls():
         calls_into_the_package(["nodes=16", f"duration.cycles={cycles}"]) for cycles in (6, 12)
     )
     assert 0 < (long - short) / (after - before) <= 1527  # as in release 0.5
+
+
+def lines_for_a_join(members):
+    """Count the lines that run when one more member joins, and is answered."""
+    membership, lines = view("", max_peers=1024), 0
+    for place in range(members):
+        receive(membership, f"{place:08x}")
+
+    def count(frame, event, _):
+        nonlocal lines
+        lines += event == "line"
+        return count
+
+    before = sys.gettrace()
+    sys.settrace(count)
+    try:
+        receive(membership, "ffffffff")
+        membership.rumours_for("ffffffff")
+        lists = membership.live(), membership.alive(), membership.verified()
+    finally:
+        sys.settrace(before)
+    assert [len(ids) for ids in lists] == [members + 2] * 3
+    return lines
+
+
+def test_a_join_does_not_scan_the_members():
+    assert 0 < lines_for_a_join(300) <= 1.2 * lines_for_a_join(30)
 
 
 @pytest.mark.slow

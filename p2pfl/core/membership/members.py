@@ -6,6 +6,7 @@ These are data structures only: `membership` makes the state transitions.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left, insort
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
@@ -16,6 +17,8 @@ from p2pfl.core.wire.messages import Rumour, Status
 
 type Version = tuple[int, int]
 """(incarnation, refutation)."""
+type _Queued = tuple[int, int, str]
+"""A rumour's transmit count, a rank that is lower for newer ones, and its member's id."""
 
 MAX_RUMOUR_LEAD = 1000
 """How many incarnations, refutations or local steps a rumour may be ahead of first-hand knowledge.
@@ -127,38 +130,37 @@ class MemberTable:
         self.known: dict[str, Member] = {}
         self.dead: dict[str, None] = {}
         self.version = 0
-        self._live: tuple[str, ...] | None = None
-        self._alive: tuple[str, ...] | None = None
-        self._verified: tuple[str, ...] | None = None
+        # Each change edits these, since scanning all members at every join would be quadratic.
+        self._live: tuple[str, ...] = (me,)
+        self._alive: tuple[str, ...] = (me,)
+        self._verified: tuple[str, ...] = (me,)
 
     def live(self) -> tuple[str, ...]:
-        """Return the sorted ids of alive and suspect members, including this node (cached)."""
-        if self._live is None:
-            self._live = tuple(sorted([self.me, *(self.known.keys() - self.dead.keys())]))
+        """Return the sorted ids of alive and suspect members, including this node."""
         return self._live
 
     def alive(self) -> tuple[str, ...]:
-        """Return the sorted ids of alive members, including this node (cached)."""
-        if self._alive is None:
-            me, known = self.me, self.known
-            self._alive = tuple([n for n in self.live() if n == me or known[n].status is ALIVE])
+        """Return the sorted ids of alive members, including this node."""
         return self._alive
 
     def verified(self) -> tuple[str, ...]:
-        """Return the live members that have contacted us, including this node (cached).
+        """Return the live members that have contacted us, including this node.
 
         Neighbours are chosen among these, because a member known only from rumours may be fake.
         """
-        if self._verified is None:
-            me, known = self.me, self.known
-            met = [n for n in self.live() if n == me or known[n].direct_version != UNKNOWN]
-            self._verified = tuple(met)
         return self._verified
 
-    def invalidate_verified(self) -> None:
-        """Drop the cache after a member's first message or a change of its name."""
-        self._verified = None
+    def set_name(self, member: Member, name: str) -> None:
+        """Take the name in a member's own message."""
+        member.name = name
         self.version += 1
+
+    def set_direct_version(self, member: Member, version: Version) -> None:
+        """Take the version in a member's own message; its first one verifies the member."""
+        if member.direct_version == UNKNOWN:
+            self._verified = _listed(self._verified, member.node, member.status is not DEAD)
+            self.version += 1
+        member.direct_version = version
 
     @property
     def live_count(self) -> int:
@@ -182,9 +184,10 @@ class MemberTable:
 
     def set_status(self, member: Member, status: Status, now: float) -> None:
         """Change a member's status and reset its timers and suspicions."""
-        if (member.status is DEAD) != (status is DEAD):
-            self._live = self._verified = None
-        self._alive = None
+        node, is_live = member.node, status is not DEAD
+        self._live = _listed(self._live, node, is_live)
+        self._alive = _listed(self._alive, node, status is ALIVE)
+        self._verified = _listed(self._verified, node, is_live and member.direct_version != UNKNOWN)
         self.version += 1
         member.status, member.since, member.due, member.accusers = status, now, math.inf, ()
         if status is DEAD:
@@ -192,6 +195,14 @@ class MemberTable:
             member.must_refute = member.is_new = False
         else:
             self.dead.pop(member.node, None)
+
+
+def _listed(ids: tuple[str, ...], node: str, is_listed: bool) -> tuple[str, ...]:
+    """Return the sorted ids with or without this one."""
+    at = bisect_left(ids, node)
+    if (ids[at : at + 1] == (node,)) == is_listed:
+        return ids
+    return (*ids[:at], node, *ids[at:]) if is_listed else ids[:at] + ids[at + 1 :]
 
 
 class BroadcastQueue:
@@ -205,36 +216,42 @@ class BroadcastQueue:
         self, members: MemberTable, config: MembershipConfig, rng: np.random.Generator
     ) -> None:
         self._members, self._config = members, config
-        self._transmits: dict[str, int] = {}
+        self._queue: list[_Queued] = []  # sorted
+        self._queued: dict[str, _Queued] = {}
+        self._added = 0
         self._cursor = int(rng.integers(1 << 30))
 
     def add(self, node: str) -> None:
         """Queue a rumour about `node`, resetting its transmit count."""
-        self._transmits.pop(node, None)
-        self._transmits[node] = 0
+        self.remove(node)
+        self._added += 1
+        entry = self._queued[node] = 0, -self._added, node
+        self._queue.insert(0, entry)
 
     def remove(self, node: str) -> None:
         """Stop broadcasting about `node`."""
-        self._transmits.pop(node, None)
+        if (entry := self._queued.pop(node, None)) is not None:
+            del self._queue[bisect_left(self._queue, entry)]
 
     def take(self, recipient: str, limit: int, own: Callable[[], Rumour]) -> list[Rumour]:
         """Return rumours for `recipient`; each is sent mult x ceil(log10(n + 1)) times in all."""
-        transmits, members = self._transmits, self._members
-        if not transmits:
+        queue, members = self._queue, self._members
+        if not queue:
             return []
         max_transmits = self._config.retransmit_mult * math.ceil(math.log10(members.live_count + 1))
-        rumours, newest_first = [], reversed(transmits)
-        for node in sorted(newest_first, key=transmits.__getitem__)[:limit]:
-            if node == recipient:
-                continue
-            member = members.known.get(node)
-            if member is None and node != members.me:
-                del transmits[node]
-            else:
-                rumours.append(own() if member is None else member.rumour())
-                transmits[node] += 1
-                if transmits[node] >= max_transmits:
-                    del transmits[node]
+        rumours, first = [], queue[:limit]
+        del queue[:limit]
+        for transmits, rank, node in first:
+            if node != recipient:
+                member = members.known.get(node)
+                is_known = member is not None or node == members.me
+                if is_known:
+                    rumours.append(own() if member is None else member.rumour())
+                if not is_known or transmits + 1 >= max_transmits:
+                    del self._queued[node]
+                    continue
+                self._queued[node] = transmits + 1, rank, node
+            insort(queue, self._queued[node])
         return rumours
 
     def round_robin(self, recipient: str, limit: int) -> list[Rumour]:

@@ -154,8 +154,7 @@ class Membership:
         if member is not None and (member.addresses or addresses):
             member.add_addresses(addresses, best=True)
             if member.name != name:
-                member.name = name
-                self.table.invalidate_verified()
+                self.table.set_name(member, name)
             self._apply_direct(member, version, own_steps, now)
         return self.changes()
 
@@ -384,9 +383,8 @@ class Membership:
         is_new_incarnation = version[0] > member.direct_version[0]
         member.own_steps = own_steps if is_new_incarnation else max(member.own_steps, own_steps)
         member.never_replied = False
-        if member.direct_version == UNKNOWN:
-            self.table.invalidate_verified()
-        member.direct_version, member.direct_steps, member.last_heard = version, own_steps, now
+        self.table.set_direct_version(member, version)
+        member.direct_steps, member.last_heard = own_steps, now
         restarted = version[0] > before[0]
         if was is not ALIVE or restarted:
             reason = "met" if before == UNKNOWN else "restarted" if restarted else "heard"
@@ -425,7 +423,7 @@ class Membership:
             return
         member.version = version
         if sender == member.node:
-            member.direct_version = version
+            self.table.set_direct_version(member, version)
         if status is ALIVE:
             member.must_refute = False
             if was is not ALIVE or restarted:

@@ -264,7 +264,8 @@ class Peering:
         # least-tried first, so that many fake peers cannot starve a new one
         missing.sort(key=lambda peer: min(self._backoff.get(a, (0.0, 0.0))[0] for a in peer[1]))
         for node, addresses in missing:
-            self._contact(node, addresses)
+            if not self._contact(node, addresses):
+                break  # the next call goes on
 
     async def _ask_for_model(self, address: str) -> None:
         """Probe a peer that has another model, because its refusal describes that model."""
@@ -328,23 +329,31 @@ class Peering:
         is_here = node in verified and not set(known).isdisjoint(self._discovered[node])
         return not is_here
 
-    def _contact(self, node: str | None, addresses: tuple[str, ...]) -> None:
-        """Probe a peer's least-tried address, if backoff and rate limits allow it."""
+    def _contact(self, node: str | None, addresses: tuple[str, ...]) -> bool:
+        """Probe a peer's least-tried address, if backoff and rate limits allow it.
+
+        Returns:
+            False if the limit for all hosts together has refused, so that no other peer gets a try.
+        """
         now = self.clock()
         tries = [(*self._backoff.get(a, (_FIRST_PAUSE_S, now)), a) for a in addresses]
         self._due = min(self._due, *(at for _, at, _ in tries))
         due = [(pause, address) for pause, at, address in tries if at <= now]
         if not due or any(at == math.inf for _, at, _ in tries):
-            return  # all addresses are backing off, or an attempt is in flight
+            return True  # all addresses are backing off, or an attempt is in flight
         pause, address = min(due, key=lambda one: one[0])
         host = address.rpartition(":")[0]
         if pause > 4 * _FIRST_PAUSE_S and not self.rpc.throttle.may_contact("search"):
-            return
-        if self._host_rate.allows(host, now) and self._rate.allows("", now):
-            self._backoff[address] = pause, math.inf
-            # the address may have been reassigned, so a retry accepts any node
-            recipient = node if pause == _FIRST_PAUSE_S else None
-            self.spawn(self._hello(address, node, recipient, pause), name=f"meet {address}")
+            return True
+        if not self._host_rate.allows(host, now):
+            return True
+        if not self._rate.allows("", now):
+            return False
+        self._backoff[address] = pause, math.inf
+        # the address may have been reassigned, so a retry accepts any node
+        recipient = node if pause == _FIRST_PAUSE_S else None
+        self.spawn(self._hello(address, node, recipient, pause), name=f"meet {address}")
+        return True
 
     async def _hello(
         self, address: str, node: str | None, recipient: str | None, pause: float
