@@ -12,6 +12,7 @@ from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, CatchUp, Exchange, Flow, Model, ModelReply, Packet
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.models.trainers import (
+    PACKED_BYTES_MAX,
     TRAINERS_EXTENSION,
     TRAINERS_MAX,
     Trainers,
@@ -50,8 +51,10 @@ class Credit:
             known = dict(saved.contributors) or ({me: name} if state.own_steps else {})
         self._trainers = Trainers(me, known, state.own_steps, state.lineage)
         self._names = {key_of(node): (node, name) for node, name in (known | {me: name}).items()}
-        self._of_flows: dict[str, frozenset[str]] = {}
-        self._heard: dict[str, frozenset[str]] = {}
+        # These hold packed keys: in a large swarm, as many sets would take megabytes.
+        self._of_flows: dict[str, bytes] = {}
+        self._heard: dict[str, bytes] = {}
+        self._packed: tuple[frozenset[str], bytes] = frozenset(), b""
         self._of_left_run: dict[tuple[int, int], frozenset[str]] = {}  # by run and lineage
 
     def enter_run(self, number: int) -> None:
@@ -67,7 +70,7 @@ class Credit:
         self.of_mean = frozenset()
         self._run = number
         self._trainers = Trainers(self._me, keys, self._state.own_steps, lineage)
-        self._of_flows = dict.fromkeys(self._of_flows, frozenset())
+        self._of_flows = dict.fromkeys(self._of_flows, b"")
         self._heard.clear()
 
     def on_restored(self, trainers: Iterable[str]) -> None:
@@ -99,12 +102,12 @@ class Credit:
             isinstance(body, _WITH_WEIGHTS) and self._peers.supports(peer, Capability.TRAINERS)
         ):
             return {}
-        keys = self.keys()
+        keys = self._packed_keys()
         if isinstance(body, Flow):  # a lost one is sent again, and is of the weights of that time
             flow = f"{peer} {self._peers.incarnation_of(peer)} {body.seq}"
             keys = self._of_flows.get(flow, keys)
             put_bounded(self._of_flows, flow, keys, _FLOWS_REMEMBERED)
-        found = {TRAINERS_EXTENSION: pack_keys(keys)}
+        found = {TRAINERS_EXTENSION: keys}
         if self._run > 1:
             found[_RUN_EXTENSION] = b"%d" % self._run
         return found
@@ -117,24 +120,29 @@ class Credit:
         keys = self._trainers_in(packet)
         put_bounded(self._heard, packet.sender, keys, TRAINERS_MAX)
         if isinstance(packet.body, CatchUp | Model):
-            self._trainers.offer(keys)
+            self._trainers.offer(unpack_keys(keys))
 
     def on_exchange(self, peer: str, role: str, outcome: str) -> None:
         """Take the outcome of an exchange whose last packet `on_packet` has seen."""
-        keys = self._heard.get(peer, frozenset())
+        keys = self._heard.get(peer, b"")
         if outcome in (Outcome.FLOW, Outcome.SWAP):
-            self.keys()
-            self._trainers.add(keys)
+            if keys != self._packed_keys():
+                self._trainers.add(unpack_keys(keys))
             self.of_mean = self._trainers.keys
         elif outcome == Outcome.CAUGHT_UP and role == "responder":
-            self._trainers.offer(keys)
+            self._trainers.offer(unpack_keys(keys))
             self.keys()
 
-    def _trainers_in(self, packet: Packet) -> frozenset[str]:
+    def _packed_keys(self) -> bytes:
+        if (keys := self.keys()) is not self._packed[0]:
+            self._packed = keys, pack_keys(keys)
+        return self._packed[1]
+
+    def _trainers_in(self, packet: Packet) -> bytes:
         # A peer that has not heard from this node yet sends none; its next weights will tell.
-        told = unpack_keys(packet.extensions.get(TRAINERS_EXTENSION, b""))
+        told = packet.extensions.get(TRAINERS_EXTENSION, b"")[:PACKED_BYTES_MAX]
         if packet.capabilities & Capability.TRAINERS.value:
             is_of_run = packet.extensions.get(_RUN_EXTENSION, b"1") == b"%d" % self._run
-            return told if is_of_run else frozenset()
+            return told if is_of_run else b""
         # A node that does not seal does not tell, so all who train now are credited.
-        return frozenset(map(key_of, self._peers.trainers()))
+        return pack_keys(set(map(key_of, self._peers.trainers())))

@@ -16,7 +16,9 @@ from p2pfl.core.results.seal import SITES_MAX
 TRAINERS_EXTENSION = "trainers"
 TRAINERS_MAX = 2 * SITES_MAX
 """A seal has no room to name more."""
-_KEY_DIGITS = 8
+_KEY_BYTES = 4
+_KEY_DIGITS = 2 * _KEY_BYTES
+PACKED_BYTES_MAX = TRAINERS_MAX * _KEY_BYTES
 
 
 def key_of(node: str) -> str:
@@ -31,9 +33,8 @@ def pack_keys(keys: Iterable[str]) -> bytes:
 
 def unpack_keys(data: bytes) -> frozenset[str]:
     """Read the keys of `pack_keys` from any bytes; a broken last one is left out."""
-    digits = data[: TRAINERS_MAX * _KEY_DIGITS // 2].hex()
-    ends = range(_KEY_DIGITS, len(digits) + 1, _KEY_DIGITS)
-    return frozenset(digits[end - _KEY_DIGITS : end] for end in ends)
+    whole = min(len(data) - len(data) % _KEY_BYTES, PACKED_BYTES_MAX)
+    return frozenset(data[:whole].hex(" ", _KEY_BYTES).split())
 
 
 class Trainers:
@@ -69,8 +70,8 @@ class Trainers:
 
     def add(self, keys: Iterable[str]) -> None:
         """Add the trainers of a model that was mixed in."""
-        if new := set(keys) - self.keys:
-            self.keys |= frozenset(sorted(new)[: max(TRAINERS_MAX - len(self.keys), 0)])
+        if (room := TRAINERS_MAX - len(self.keys)) > 0 and (new := set(keys) - self.keys):
+            self.keys |= frozenset(sorted(new)[:room])
 
     def offer(self, keys: frozenset[str]) -> None:
         """Note the trainers of a model that may be about to replace the node's."""

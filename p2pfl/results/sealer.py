@@ -264,11 +264,10 @@ class Sealer:
         """Return whether a member must not mix with this node; after the end, no site does."""
         if self.sealing.ledger.is_of_other_run(peer):
             return True
-        if not self.peers.supports(peer, Capability.SEALS):
-            return False
-        if self.sealing.final is not None:
-            return True
-        return self.hosting is not None and self.hosting.keeps_apart(peer)
+        is_closed = self.sealing.final is not None or (
+            self.hosting is not None and self.hosting.keeps_apart(peer)
+        )
+        return is_closed and self.peers.supports(peer, Capability.SEALS)
 
     def _may_have_models(self, peer: str) -> bool:
         """A result goes only to the sites of its run, and to hosts."""

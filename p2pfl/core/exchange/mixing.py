@@ -384,4 +384,5 @@ def consensus_distance(stack: NDArray[np.float32]) -> float:
     """Ξ, root of the mean squared distance to the mean model; `stack` is (n, d)."""
     wide = stack.astype(np.float64)
     wide -= wide.mean(axis=0)
-    return float(np.sqrt((wide * wide).sum(axis=1).mean()))
+    wide *= wide
+    return float(np.sqrt(wide.sum(axis=1).mean()))

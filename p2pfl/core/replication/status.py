@@ -20,9 +20,9 @@ from __future__ import annotations
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 from numpy.typing import NDArray
@@ -31,6 +31,7 @@ from p2pfl.core.limits import put_bounded
 from p2pfl.core.parameters.sketch import BUCKETS
 from p2pfl.core.wire import Value, pack_values, unpack_values
 from p2pfl.core.wire.messages import NodeStatus
+from p2pfl.support.frozen import frozen
 
 REFRESH_S = 1.0
 """Minimum interval between two updates of a node's own state."""
@@ -45,7 +46,26 @@ _CLOCK_MAX_S = 1e9
 _SKETCH_MAX = 1e6
 
 
-@dataclass(frozen=True)
+class _Content:
+    """The bytes of a state, parsed on demand: most states are replaced before they are read."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+
+    @cached_property
+    def values(self) -> Mapping[str, Value]:
+        return unpack_values(self._data)
+
+    @cached_property
+    def clock_ms(self) -> Value:
+        return unpack_values(self._data, only="clock_ms").get("clock_ms")
+
+
+_CONTENTS: WeakValueDictionary[bytes, _Content] = WeakValueDictionary()
+"""Every node holds every state, so the nodes of one process share the parsing and its memory."""
+
+
+@frozen
 class StatusEntry:
     """The latest known state of one node.
 
@@ -56,11 +76,19 @@ class StatusEntry:
 
     status: NodeStatus
     written_at: float
+    content: _Content
 
-    @cached_property
+    @classmethod
+    def of(cls, status: NodeStatus, written_at: float) -> StatusEntry:
+        """Return the entry for a message."""
+        data = status.values
+        content = _CONTENTS.get(data) or _CONTENTS.setdefault(data, _Content(data))
+        return cls(status, written_at, content)
+
+    @property
     def values(self) -> Mapping[str, Value]:
-        """Its content, validated; most states are replaced before anybody reads them."""
-        return unpack_values(self.status.values)
+        """Its content, validated; it must not be changed."""
+        return self.content.values
 
     @property
     def version(self) -> tuple[int, int]:
@@ -116,7 +144,7 @@ class StatusGossip:
         clock_ms = round(1000 * self.shared_clock(now))
         packed = pack_values({"clock_ms": clock_ms, **values})
         status = NodeStatus(self._me, self._incarnation, version, 0.0, packed)
-        self._own = StatusEntry(status, now)
+        self._own = StatusEntry.of(status, now)
 
     def piggyback(self, reader: str, now: float, *, brief: bool = False) -> tuple[NodeStatus, ...]:
         """Return the states for a message to `reader`; each call counts as a transmission.
@@ -169,10 +197,10 @@ class StatusGossip:
                 oldest = next(iter(self._others))
                 del self._others[oldest]
                 self._queue.pop(oldest, None)
-            self._others[node] = StatusEntry(status, written_at)
+            entry = self._others[node] = StatusEntry.of(status, written_at)
             self._queue[node] = 0
             self._queue.move_to_end(node)
-            clock_ms = unpack_values(status.values, only="clock_ms").get("clock_ms")
+            clock_ms = entry.content.clock_ms
             if isinstance(clock_ms, int) and clock_ms / 1000 + status.ago_s <= _CLOCK_MAX_S:
                 self._ahead_s = max(self._ahead_s, clock_ms / 1000 - written_at)
 

@@ -126,3 +126,11 @@ def test_sketches_of_different_moments_are_never_compared() -> None:
     assert consensus_distance(states[:1]) == 0.0
     broken = [{"moment": 1, "sketch": [1.0]}, {"moment": 1, "sketch": ["x"] * 32}, {"moment": 1.5}]
     assert consensus_distance([*states, *broken]) == consensus_distance(states)
+
+
+def test_the_nodes_of_one_process_parse_a_state_once() -> None:
+    first, second = gossip(98), gossip(99)
+    for table in (first, second):
+        table.receive([status(1, loss=0.5)], 0.0)
+    assert first.values_of(node(1)) == {"loss": 0.5}
+    assert first.values_of(node(1)) is second.values_of(node(1))
