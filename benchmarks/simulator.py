@@ -3,6 +3,7 @@
     python benchmarks/simulator.py            100 and 1,000 nodes
     python benchmarks/simulator.py 3000       these sizes
     python benchmarks/simulator.py --ring     how the cost of a ring grows with its size
+    python benchmarks/simulator.py --scale    the CPU time of 300 nodes over that of 30
 
 Each size runs the first cycles of the scenario `thousand` in a process of its own; the nodes' start
 is included. The reference is what a researcher writes first: for each model in turn, forward,
@@ -11,6 +12,11 @@ its exchanges, probes and events, over that of the reference.
 
 The ring only averages four values, so that no training hides the cost of finding neighbours. Its
 memory is what the run adds to the process, and its ratios are to the first size.
+
+`--scale` plays the first three seconds of `digits-numpy`, without the time of imports: with the
+defaults, on a ring, and with the manual's keys for large swarms. Each node draws its samples, since
+the digits are too few to be split among hundreds. Equal hashes show that a change to the code has
+left the events as they were.
 """
 
 from __future__ import annotations
@@ -18,8 +24,10 @@ from __future__ import annotations
 import argparse
 import multiprocessing
 import time
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import torch
 from _shared.report import finish, progress, table
@@ -33,6 +41,13 @@ from p2pfl.scenario.sim_engine.stage_sim import simulate
 CYCLES = 12
 REFERENCE_STEPS = 10
 RING_S = 40
+SCALE_S = 3
+LARGE_SWARM: dict[str, Any] = {
+    "node": {"limits": {"max_peers": 8}},
+    "network": {"sees": 4},
+    "lean": True,
+}
+SCALE_CASES = {"defaults": {}, "ring": {"topology": "ring"}, "large swarm": LARGE_SWARM}
 
 
 def plain_step_s(nodes: int) -> float:
@@ -79,13 +94,11 @@ def measure_ring(nodes: int) -> dict[str, float]:
     scenario = Scenario(
         nodes=nodes,
         topology="ring",
-        node={"limits": {"max_peers": 8}},
-        network={"sees": 4},
-        lean=True,
         task={"name": "averaging", "size": 4},
         compute={"step_s": 1},
         duration={"seconds": RING_S},
         measure={"samples": RING_S},
+        **LARGE_SWARM,
     )
     began, before_mb = time.process_time(), peak_mb()
     trace = simulate(scenario)
@@ -101,23 +114,58 @@ def measure_ring(nodes: int) -> dict[str, float]:
     }
 
 
+def measure_scale(nodes: int, case: str) -> dict[str, Any]:
+    """Simulate the first seconds of a swarm, after a tiny one that pays for the imports."""
+    keys = {"task": {"name": "digits-numpy", "partition": "drawn:0.3"}, **SCALE_CASES[case]}
+    simulate(Scenario(nodes=3, duration={"seconds": 1}, **keys))
+    scenario = Scenario(nodes=nodes, duration={"seconds": SCALE_S}, **keys)
+    began, before_mb = time.process_time(), peak_mb()
+    trace = simulate(scenario)
+    return {
+        "case": case,
+        "nodes": nodes,
+        "event hash": trace.event_hash[:12],
+        "messages a node": float(trace.messages[-1].sum()) / nodes,
+        "CPU s": time.process_time() - began,
+        "MB": peak_mb() - before_mb,
+    }
+
+
+def each_size(sizes: list[int], run: Callable[..., Any], *arguments: str) -> list[dict[str, Any]]:
+    """Measure each size in a process of its own."""
+    rows = []
+    for nodes in sizes:
+        progress(" ".join([f"{nodes:,} nodes", *arguments]))
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+            rows.append(pool.submit(run, nodes, *arguments).result())
+    return rows
+
+
+def with_ratios(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Add each row's CPU time and memory over those of the first."""
+    ratios = {"CPU ratio": "CPU s", "memory ratio": "MB"}
+    return [row | {name: row[key] / rows[0][key] for name, key in ratios.items()} for row in rows]
+
+
 def main() -> None:
     """Print a table, and with `--json` one JSON object as the last line."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("sizes", nargs="*", type=int, default=[100, 1000], metavar="NODES")
+    parser.add_argument("sizes", nargs="*", type=int, metavar="NODES")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
-    parser.add_argument("--ring", action="store_true", help="measure a ring")
+    kind = parser.add_mutually_exclusive_group()
+    kind.add_argument("--ring", action="store_true", help="measure a ring")
+    kind.add_argument("--scale", action="store_true", help="compare 300 nodes with 30")
     options = parser.parse_args()
-    rows = []
-    for nodes in options.sizes:
-        progress(f"{nodes:,} nodes")
-        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
-            rows.append(pool.submit(measure_ring if options.ring else measure, nodes).result())
-        if options.ring:
-            for ratio, key in (("CPU ratio", "CPU s"), ("memory ratio", "MB")):
-                rows[-1][ratio] = rows[-1][key] / rows[0][key]
+    sizes = options.sizes or ([30, 300] if options.scale else [100, 1000])
+    if options.scale:
+        cases = (each_size(sizes, measure_scale, case) for case in SCALE_CASES)
+        rows = [row for case in cases for row in with_ratios(case)]
+    elif options.ring:
+        rows = with_ratios(each_size(sizes, measure_ring))
+    else:
+        rows = each_size(sizes, measure)
     print(table(rows))
     finish({"sizes": rows}, as_json=options.json, packages=("numpy", "torch"))
 
