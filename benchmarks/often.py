@@ -8,7 +8,7 @@ Three processes share a line of 20 Mbit/s. They train the last stage of a pretra
 Fashion-MNIST, with AdamW at a constant rate, in batches of 16, and all for the same seconds.
 
 gossip      real processes with the default settings
-release     the same with the package of --against, by default 0.17
+release     the same with the package of --against; it runs only if it is named
 epochs      real processes in `swarm.steps`, which they leave with `break` when the time is up
 fedavg      computed in one process: a round takes the measured steps, and then the time that the
             line's rate gives for its changes, at one byte a weight. One device is the server.
@@ -41,7 +41,7 @@ from _shared.report import progress, table
 from _shared.results import Results, resumable
 from matplotlib.figure import Figure
 
-RELEASE = "9b450e07"
+RELEASE = "8d5f6b92"
 RUNNERS = "gossip", "release", "epochs", "fedavg", "simulator", "pooled"
 
 
@@ -141,7 +141,7 @@ def main() -> None:
     own = {"release": {"against": options.against}, "fedavg": {"rounds": options.rounds}}
     for runner in RUNNERS:
         entry = {"runner": runner, **plan._asdict(), **own.get(runner, {})}
-        is_missing = runner != "pooled" and not results.find(entry)
+        is_missing = runner not in ("release", "pooled") and not results.find(entry)
         if runner in options.runners or (is_missing and not options.runners):
             progress(runner)
             results.add(entry, measure(runner, plan, options))

@@ -174,17 +174,6 @@ def test_a_runner_that_runs_out_of_time_loses_no_other_result(tmp_path):
     assert "sharing.step" in (tmp_path / "tiny-epochs-1mbit-100-m0.stacks").read_text()
 
 
-@pytest.mark.slow
-def test_the_staleness_benchmark_can_switch_each_condition_off(load, command):
-    if not load("_race.course").DEBIAN_DATA.exists():
-        pytest.skip("needs Debian's dataset-fashion-mnist")
-    for _, switch in load("staleness").CONDITIONS.values():
-        with switch:  # raises if its target is gone
-            pass
-    (row,) = command("staleness conditions --cases churn --seeds 1")["conditions"]
-    assert math.isfinite(float(row["falling"]))
-
-
 @pytest.mark.parametrize("count", [1, 2, 3])
 def test_niid_bench_gives_each_device_so_many_classes_and_leaves_none_out(load, count):
     shares = load("_skew.work").class_shares(f"classes:{count}", 10, 10, np.random.default_rng(0))
@@ -320,16 +309,13 @@ def test_a_weak_member_is_compared_with_a_dead_one_and_with_plain_gossip(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("stall_s", "has_fault"), [(0, True), (0, False), (0.6, True)])
-def test_a_drawn_weak_member_runs_also_on_a_release_without_the_fault(
-    load, monkeypatch, stall_s, has_fault
-):
+@pytest.mark.parametrize("stall_s", [0, 0.6])
+def test_a_drawn_weak_member_starves_or_stalls_and_the_swarm_learns(load, stall_s):
     if not load("_race.course").DEBIAN_DATA.exists():
         pytest.skip("needs Debian's dataset-fashion-mnist")
     weak = load("_harm.weak_members")
-    monkeypatch.setattr(weak, "FAULTS", ["starve"] * has_fault)
     swarm = weak.GossipDraw(depth=0, devices=3, split="own classes", step_s=0.025, cycles=40)
-    draw = weak.WeakMember(swarm, 0.1, 0.5, stall_s, is_relayed=True, gets_rows=has_fault)
+    draw = weak.WeakMember(swarm, 0.1, 0.5, stall_s, is_relayed=True, gets_rows=True)
     figures = weak.weak_member(draw, 1, [], is_dead=False)
     assert len(figures) == (2 if stall_s else 1)
     assert all(accuracy > 40 for accuracy in figures.values())
@@ -388,10 +374,6 @@ def test_a_call_is_timed_on_the_given_package_and_only_if_it_works(load, tmp_pat
     assert min(row["cpu ratio"], row["wall ratio"], row["peak ratio"]) > 0
     with pytest.raises(SystemExit, match="this package is broken"):
         calls.measure("start_node", "small", [tmp_path, ours], range(1))
-
-
-def test_the_timed_exchange_of_low_rank_has_fewer_bytes_than_one_in_the_near_codec(load):
-    assert 0 < load("low_rank").measure(70, 1, 1)["ratio of bytes"] < 0.5
 
 
 def test_flower_gets_every_round_that_steps_and_bytes_leave_time_for(load):

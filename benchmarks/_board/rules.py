@@ -20,8 +20,8 @@ test shows the fault that each prevents. Three of them have no switch.
 
 `calls` and `after-call` save bytes rather than gain accuracy, as in the case `script-joined`.
 
-The simulator only estimates CPU time, so judge a rule that depends on it by
-`two_machines.py p2pfl --without RULE`.
+The simulator only estimates CPU time, so judge a rule that depends on it on real
+processes: `peers.py --against COMMIT`.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from _harm.gossip_runs import task_of
 from _shared.results import Figures, join_options
 
 from p2pfl.scenario.play import play
-from p2pfl.scenario.spec import FAULTS, Scenario
+from p2pfl.scenario.spec import Scenario
 
 T = TypeVar("T")
 
@@ -104,14 +104,7 @@ def _pauses(since_s: float, until_s: float, pause_s: float, run_s: float) -> lis
 def _faults(draw: WeakMember, since_s: float, until_s: float) -> list[dict[str, Any]]:
     if draw.stall_s:
         return _pauses(since_s, until_s, draw.stall_s, _CYCLES_BETWEEN_STALLS * draw.cycle_s)
-    if "starve" in FAULTS:
-        keys = {"cpu_share": draw.cpu_share, "every_s": draw.every_s}
-        return [{"at": since_s, "starve": "n1", **keys}]
-    # Releases up to 0.16 have only pauses, during which the steps under way go on. Each burst then
-    # completes a step at least, so bursts must be rare enough to give the same share of the steps.
-    every_s = max(draw.every_s, draw.swarm.step_s / draw.cpu_share)
-    run_s = draw.cpu_share * draw.every_s
-    return _pauses(since_s, until_s, every_s - run_s, run_s)
+    return [{"at": since_s, "starve": "n1", "cpu_share": draw.cpu_share, "every_s": draw.every_s}]
 
 
 def _let_rows_arrive(task: Any, seconds: float, rng: np.random.Generator) -> None:

@@ -16,7 +16,7 @@ remains pushes the swarm's mean one way for ever. Unshortened, they ruin a deep 
   swing, and costs a point in the race's fleet `wifi`. A tighter bound learns less under churn,
   since corrections cancel in the swarm only while none is cut.
 - In a pair, or alone, the 2 is a 1, so c just takes steps back. Two real loops with disjoint
-  classes then end a point higher, and swing less (`two_machines.py`).
+  classes then end a point higher, and swing less.
 - Both ends must learn from a flow, or the data of the one that does would count less. A cycle that
   had any other flow teaches nothing.
 - eta is that of the highest level (`schedule.py`), so both ends divide alike, and never by little.
