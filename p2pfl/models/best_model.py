@@ -260,7 +260,9 @@ class BestModel:
 
     def _may_lean(self, score: Score) -> bool:
         """Whether members are away, and these rows would reward a model for forgetting them."""
-        return bool(self._company_of_best & self._company.unsettled) and not score.has_all_classes
+        # one who sleeps in turn, or stays away for a day, is no longer among the contributors
+        missed = self._company.unsettled | self._node.member_record.away
+        return bool(self._company_of_best & missed) and not score.has_all_classes
 
     def _has_more_company(self, score: Score, found: Evaluation, best: Score) -> bool:
         """Whether the present model has learnt from members that the best lacks, and is sound."""

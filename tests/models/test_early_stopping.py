@@ -130,3 +130,33 @@ def test_overfitting_ends_learning_after_some_patience_unless_rest_is_off(rest_s
     rest.wake(60.0)
     rest.on_held_out(is_worse=True, best_age=100, age=5000)
     assert rest.quiet_s(90.0) == 0
+
+
+@pytest.mark.slow
+@virtual
+async def test_no_model_becomes_the_best_by_forgetting_a_member_that_is_not_awaited(
+    swarm, tmp_path
+):
+    def device(name, classes):
+        rows, tested = np.isin(Y, classes), np.isin(TEST_Y, classes)
+        task = SimpleNamespace(
+            model=MLP(64, 10),
+            learning_rate=0.1,
+            train_data=lambda: (X[rows], Y[rows]),
+            test_data=lambda: (TEST_X[tested], TEST_Y[tested]),
+        )
+        task = replace(task_in_memory(task), is_embedded=True)
+        learner = build_learner(task, swarm="default", seed=0)
+        return start(swarm, tmp_path, name, learner, 1, train=PACE | {"keep_classes": False})
+
+    staying = [device("a1", [0, 1, 2]), device("b2", [3, 4, 5])]
+    device("c3", [6, 7, 8, 9])
+    await asyncio.sleep(12)
+    await swarm.stop("c3")
+    await asyncio.sleep(1)
+    chosen = [node.keeper.best.provenance.at for node in staying]
+    for node in staying:
+        node.keeper.shared.contributors.regroup()
+    await asyncio.sleep(12)
+    assert [len(node.keeper.latest().contributors) for node in staying] == [2, 2]
+    assert [node.keeper.best.provenance.at for node in staying] == chosen
