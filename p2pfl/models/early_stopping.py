@@ -1,7 +1,8 @@
 """Early stopping for a swarm without an end: when the best model is served, and the swarm rests.
 
 The members' pooled scores choose the best model (`held_out.py`). It is served while the present
-model scores worse by more than a standard error, and the node is ready to rest at two.
+model scores worse by more than a standard error, and the node is ready to rest at two. A mean that
+still learns often dips by one, so it takes two until the swarm has doubled the best model's steps.
 
 An earlier model is known to be better only as far as the test data reach. So it is *outdated*, and
 not served, once the swarm has something to learn that they may not show:
@@ -23,7 +24,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from p2pfl.core.generations import generation_of
+from p2pfl.core.generations import generation_of, steps_of
 from p2pfl.core.results.provenance import SETTLING_STEPS, Provenance
 from p2pfl.core.results.score import Score
 from p2pfl.models.held_out import CLEARLY, STATUS_KEY, HeldOut, Lead, Scores, lead, pooled_lead
@@ -64,7 +65,7 @@ class EarlyStopping:
         self.is_pooled = config.status.enabled and config.shares_stats and not is_guarded
         self._of_best: Scores = {}
         self._before_news: Scores | None = None
-        self._settled_at = self._evaluations_since_news = 0
+        self._settled_at = self._evaluations_since_news = self._steps_of_best = 0
         self._worse_in_a_row = _EVALUATIONS if self.is_past_best else 0
         self._overfits = self._has_new_data = self._test_follows = self._test_is_harder = False
         self._tested_rows = 0
@@ -122,6 +123,7 @@ class EarlyStopping:
         self._has_new_data = self._test_follows = self._test_is_harder = False
         if is_untested:
             self._untested = self._node.state.own_steps + 1
+        self._steps_of_best = steps_of(best.age) if best else 0
         self.stated = self._own(score, best.score if best and best.score else score)
         self._evaluations_since_news += 1
         if is_untested:
@@ -214,8 +216,10 @@ class EarlyStopping:
     def judge(self, score: Score, best: Score, peers: Scores) -> None:
         """Decide by the present model's score whether the best is served, and the node may rest."""
         found = self._lead(score, best, peers)
+        may_be_dip = steps_of(self._node.state.age) < 2 * self._steps_of_best
+        least = CLEARLY if may_be_dip else 1.0
         # Both decisions are kept within a margin, or noise would flip them at every evaluation.
-        if self.is_outdated or found.overall >= (-0.5 if self.is_past_best else -1):
+        if self.is_outdated or found.overall >= (-0.5 if self.is_past_best else -least):
             self.stand_down()
             return
         self.is_past_best = True

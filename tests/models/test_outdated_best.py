@@ -44,6 +44,17 @@ class Member:
         return self.stopping.is_past_best
 
 
+@pytest.mark.parametrize(("age", "serves_best"), [(150, False), (200, True)])
+def test_a_small_fall_counts_only_once_the_swarm_has_doubled_its_steps(age, serves_best):
+    member = Member()
+    member.stopping.stand_down()
+    member.state.age = age
+    dip = Score(0.885, 0.3, 1000, has_all_classes=True)  # 1.5 standard errors
+    member.stopping.on_evaluation(dip, member._best, {})
+    member.stopping.judge(dip, member.score, {})
+    assert member.stopping.is_past_best == serves_best
+
+
 def test_a_new_member_outdates_the_best_model_although_all_test_data_hold_every_class():
     member = Member()
     member.member_record.present = {"b", "c"}
