@@ -190,16 +190,11 @@ fuzz: install  ## random faults over whole swarms, hostile bytes for every reade
 	$(BIN)/python -m tests.sim.seal_fuzz --seeds $(SEEDS) --jobs 2
 	$(BIN)/python -m tests.fuzz --seconds $(SECONDS)
 
-bench: install  ## the main benchmarks of docs/benchmarks.md
-	$(BIN)/python benchmarks/recipes.py wide real-resnet --mbit 100 --runners ddp-free ddp-by-speed-free powersgd epochs \
-		--more-epochs 5 --seeds 551 552 553
-	@for script in recipes crowd skew harm baselines race departures serving privacy report_auc exchange footprint calls memory models simulator engines staleness; do \
-		$(BIN)/python benchmarks/$$script.py || exit 1; done
-	$(BIN)/python benchmarks/board.py --seeds 7101
-	$(BIN)/python benchmarks/sealing.py --from 8700
-	$(BIN)/python benchmarks/sums.py --from 200
-	$(BIN)/python benchmarks/absence.py --seed 100 --seeds 2
-	$(BIN)/python benchmarks/absence.py --returns --seed 100 --seeds 2
+bench: install  ## the benchmarks of docs/benchmarks.md that need no further package, with their own seeds
+	$(BIN)/python benchmarks/recipes.py wide --mbit 100 --runners ddp-free ddp-by-speed-free powersgd epochs --more-epochs 5
+	@for script in often board baselines race skew crowd harm office waking departures serving absence sealing report_auc \
+		privacy footprint memory calls simulator engines; do $(BIN)/python benchmarks/$$script.py || exit 1; done
+	$(BIN)/python benchmarks/sums.py digits
 
 docs: install  ## the documentation as a site: site/index.html; asks nobody on the network
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict && echo "site/index.html"
