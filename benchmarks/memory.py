@@ -49,12 +49,13 @@ def _start(group: Nodes, kind: str, ports: list[int], env: Mapping[str, str]) ->
         return
     options = {"name": f"n{number}", "state_dir": str(state_dir), "quiet": True, "mdns": False}
     options |= {"bind": "127.0.0.1", "port": port, "peers": peers}
+    options["key_file"] = str(group.folder / "swarm.key")
     if kind == "epochs":
         options["train"] = {"common_steps": "BENCH_COMMON_STEPS" in env}
     steps, given = (_PLAIN_STEPS, {}) if kind == "plain" else (_LOOP_STEPS, options)
     command = [sys.executable, _TASK, str(steps), json.dumps(given), kind]
     process = subprocess.Popen(command, env=env)
-    group.running.append(Running(process, port, time.monotonic(), state_dir))
+    group.running.append(Running(process, port, time.monotonic(), state_dir, group.observer))
 
 
 def _run(group: Nodes, kind: str, count: int, env: Mapping[str, str]) -> tuple[int, Any]:

@@ -80,11 +80,11 @@ class Nodes:
         self.folder = folder
         self.running: list[Running] = []
         self._prefix = tuple(prefix)
-        self._observer: ssl.SSLContext | None = None
+        self.observer: ssl.SSLContext | None = None
         self._keyed: tuple[str, ...] = ("--open",)
         if not is_open:
             key = key or SwarmKey.new()
-            self._observer = Credentials.observer(key).client_context()
+            self.observer = Credentials.observer(key).client_context()
             file = folder / "swarm.key"
             file.touch(0o600)
             file.write_text(key.text)
@@ -107,7 +107,7 @@ class Nodes:
         process = subprocess.Popen(
             [*command, "--quiet", *self._keyed, *options], env={**os.environ, **(env or {})}
         )
-        node = Running(process, port, started, state, self._observer)
+        node = Running(process, port, started, state, self.observer)
         self.running.append(node)
         return node
 
