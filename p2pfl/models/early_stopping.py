@@ -2,7 +2,8 @@
 
 The members' pooled scores choose the best model (`held_out.py`). It is served while the present
 model scores worse by more than a standard error, and the node is ready to rest at two. A mean that
-still learns often dips by one, so it takes two until the swarm has doubled the best model's steps.
+still learns often dips by a standard error. So until the swarm has taken twice the best model's
+steps, that model is served only after a fall of two standard errors.
 
 An earlier model is known to be better only as far as the test data reach. So it is *outdated*, and
 not served, once the swarm has something to learn that they may not show:
