@@ -60,20 +60,21 @@ class Stragglers:
         if not (protected := self.protected):
             return []
         progress = self._progress
-        value = progress.value()
-        bound = min(progress.value(progress.latest_batches), safe_until(progress.own))
+        value, span = progress.value(), progress.update_span
+        bound = min(progress.value(progress.latest_batches), safe_until(progress.own, span))
         return [
             one
             for key, one in progress.others.items()
-            if key in protected and safe_until(one) < bound and not is_lost(one, value)
+            if key in protected and safe_until(one, span) < bound and not is_lost(one, value)
             if not one.seat.most or is_due(one.batches, one.seat.most, value)
         ]
 
     @property
     def waiting(self) -> str:
         """Says for whom this member pauses; empty if it does not."""
-        awaited = self.awaited()
-        return self._text(min(awaited, key=safe_until).seat.name) if awaited else ""
+        awaited, span = self.awaited(), self._progress.update_span
+        first = min(awaited, key=lambda one: safe_until(one, span), default=None)
+        return self._text(first.seat.name) if first else ""
 
     def _text(self, name: str) -> str:
         return (

@@ -164,9 +164,7 @@ class SwarmProgress:
         On a slow line the others have as much work on its way here as this member has for them.
         The progress jumps when that arrives, and such a jump is no absence of this member.
         """
-        own, batches = self.own, max(self._update_batches, self.unsent)
-        until = own.reached + own.reached * batches // max(own.batches, 1)
-        self.excused_until = max(self.excused_until, until)
+        self.excused_until = max(self.excused_until, self.own.reached + self.update_span)
 
     def end(self, value: int) -> None:
         """Take the progress at which this member stops; it may have jumped there after a pause."""
@@ -192,6 +190,12 @@ class SwarmProgress:
     def unsent(self) -> int:
         """The batches that its next update will have."""
         return self.trained.batches - max(self._held[2], self._dropped)
+
+    @property
+    def update_span(self) -> int:
+        """How far the progress moves during one update of this member."""
+        own = self.own
+        return own.reached * max(self._update_batches, self.unsent) // max(own.batches, 1)
 
     @property
     def others(self) -> Mapping[str, Work]:
