@@ -20,6 +20,7 @@ from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.code_text import new_code
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
+from p2pfl.lan.transport import listener
 from p2pfl.lan.transport.listener import server_name_for
 from p2pfl.lan.transport.status_request import request_statuses
 from tests.access.devices import KEY, come_true, names
@@ -72,7 +73,9 @@ async def test_the_others_train_on_the_sleeper_returns_and_the_lost_device_does_
     assert devices.nodes["clara"].node.member_record.is_excluded(laptop.id), "nobody waits for it"
 
 
-async def test_an_earlier_key_or_a_code_reaches_no_route_but_its_own(devices):
+async def test_an_earlier_key_or_a_code_reaches_no_route_but_its_own(devices, monkeypatch):
+    # All callers share one address, and a connection over its rate would pass for a refusal.
+    monkeypatch.setattr(listener, "HANDSHAKES_PER_S", 1000.0)
     await devices.meet("anna", "clara", "laptop")
     await devices.nodes["clara"].stop()
     await devices.lock_out("anna", "laptop")
