@@ -4,8 +4,9 @@
 anna had locked the laptop out. The till has joined by `shop/code.txt`. `homes/unnamed` is that of a
 node without a swarm's name, and `homes/asking` that of a pairing whose answer was lost.
 
-`loop.py` was interrupted in `loops/`. `fold.py` has run in `fold/`, with the bound of a large model
-set to 0, so that its files have BLAKE3. `overfitted/` and `absent/` are of simulated nodes.
+`loop.py` was interrupted in `loops/`, and `lockstep.py` was killed there. `fold.py` has run in
+`fold/`, with the bound of a large model set to 0, so that its files have BLAKE3. `overfitted/` and
+`absent/` are of simulated nodes.
 """
 
 import json
@@ -182,6 +183,21 @@ def test_an_unfinished_loop_resumes_unasked_by_its_program_or_its_rows(release, 
     assert np.concatenate(found) == pytest.approx(before.weights)
     now = newest(Path("loops", kind)).saved
     assert bytes(now.learner["starts"]) == bytes(before.learner["starts"]), "known by BLAKE3"
+
+
+@pytest.mark.slow
+def test_a_lockstep_that_has_crashed_goes_on_since_it_knows_its_first_weights(release, monkeypatch):
+    pytest.importorskip("torch", reason="torch is missing")
+    before, found = newest(Path("loops/lockstep")).saved, []
+
+    def on_step(_, model):
+        found.extend(one.detach().numpy().ravel().copy() for one in model.parameters())
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(sys, "argv", ["lockstep.py"])
+    with pytest.raises(KeyboardInterrupt):
+        runpy.run_path("lockstep.py", {"on_step": on_step}, "__main__")
+    assert before.age > 1 and np.concatenate(found) == pytest.approx(before.weights)
 
 
 # --- exports and runs ----------------------------------------------------------------------------
