@@ -3,7 +3,7 @@
 import pytest
 
 from p2pfl.dashboard.view import FIELDS
-from tests.page.node import EVIL, Node, member, view
+from tests.page.node import EVIL, NOW, Node, member, view
 from tests.page.visit import CONTRASTS, REFUSED, texts, visit, wait
 
 PHONE = {"width": 360, "height": 700}
@@ -81,3 +81,14 @@ def test_a_phones_table_shows_the_accuracy_that_it_scrolls_and_each_focused_butt
             page.keyboard.press("Shift+Tab")
             pinned, focused = page.locator("#nodes-head th:first-child, :focus").evaluate_all(BOXES)
             assert focused["left"] >= pinned["right"]
+
+
+def test_each_figure_reaches_the_line_although_the_next_second_may_never_come(browser):
+    with Node(view(2)) as node, visit(browser, node.url) as page:
+        page.evaluate("performance.now = () => 0")
+        lines = set()
+        for at, accuracy in (NOW + 0.2, 0.6), (NOW + 0.4, 0.5):
+            node.publish(at=at, curves={"nodes": {}, "overall": [[at, accuracy, 0, 3]]})
+            wait(page, "figure-accuracy", f"mean {accuracy:.3f}")
+            lines.add(page.get_attribute("#figure-accuracy path.whole-0", "d"))
+        assert len(lines) == 2

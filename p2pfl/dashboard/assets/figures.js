@@ -80,7 +80,7 @@ export class Figures {
         .filter(({ column }) => points.some((point) => isKnown(point[column])));
       if (name === "accuracy") setText(chart.meaning, `${chart.about.meaning} ${run?.scored ?? scoredText(swarm.view)}`);
       const rows = name === "presence" ? run.rows : null;
-      chart.draw({ lines: [...(this[name]?.() ?? []), ...lines], rows, marks, from, until, now });
+      chart.draw({ lines: [...(this[name]?.() ?? []), ...lines], rows, marks, from, until, now, version: run ? 0 : swarm.view.at });
     }
   }
 
