@@ -42,7 +42,7 @@ codec = "int8"
 ```
 """
 
-TRAIN = " [The update rule](optimizer.md#a-cycle) says when each of its stages is on."
+TRAIN = " [The update rule](optimizer.md) says when each of its stages is on."
 
 SCENARIO_HEAD = """# Scenario keys
 

@@ -1,7 +1,7 @@
 """The rules of learning that the board can switch off. A deleted rule loses its line here.
 
-docs/benchmarks.md has what most of them gain. Those below have no measured gain in accuracy, but a
-test shows the fault that each prevents. Three of them have no switch.
+`board.py CASE --without RULE` measures what one gains. Those below have no measured gain in
+accuracy, but a test shows the fault that each prevents. Three of them have no switch.
 
 - `clip`: where nodes sleep and the loss is flat, their models would lie much farther apart
   (tests/sim/test_invariants.py).
