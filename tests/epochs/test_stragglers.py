@@ -135,3 +135,17 @@ def test_a_task_file_pauses_too(tmp_path):
     nodes.run()
     assert nodes.trace.has_ended
     assert not [note for note in nodes.trace.notes if "partial" in note]
+
+
+def test_a_slow_member_and_one_that_was_frozen_do_not_pause_for_each_other(tmp_path):
+    (tmp_path / "task.py").write_text(SOURCE.replace("epochs = 3", "epochs = 12"))
+    compute = {"step_s": 0.05, "distribution": "factors", "factors": [1, 1, 60]}
+    stop = {"members": 3, "wait_minutes": 1}
+    nodes = Swarm(str(tmp_path / "task.py"), nodes=3, compute=compute, node={"stop": stop})
+    nodes.run(1.6)
+    nodes.pause("n1")
+    nodes.run(4)
+    nodes.heal()
+    nodes.run()
+    assert max(nodes.ended_s.values()) < 60
+    assert not [note for note in nodes.trace.notes if "partial" in note]

@@ -60,12 +60,13 @@ class Stragglers:
         if not (protected := self.protected):
             return []
         progress = self._progress
-        value, span = progress.value(), progress.update_span
-        bound = min(progress.value(progress.latest_batches), safe_until(progress.own, span))
+        own, value, span = progress.own, progress.value(), progress.update_span
+        bound = min(progress.value(progress.latest_batches), safe_until(own, span))
         return [
             one
             for key, one in progress.others.items()
             if key in protected and safe_until(one, span) < bound and not is_lost(one, value)
+            if _place(one) < _place(own)
             if not one.seat.most or is_due(one.batches, one.seat.most, value)
         ]
 
@@ -81,3 +82,8 @@ class Stragglers:
             f"pausing for {name}, which is slow or stalls, since the result would be partial "
             f"without its steps; {self._wait_s / 60:g} min at most"
         )
+
+
+def _place(work: Work) -> tuple[int, int]:
+    """Order the members, furthest behind first, alike for all: each has a span of its own."""
+    return safe_until(work, 0), work.reached
