@@ -10,21 +10,14 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping
 
-from p2pfl.node.members.record import PATIENCE, Advance, MemberRecord
+from p2pfl.node.members.record import PATIENCE, Advance, MemberRecord, is_quorum
 
-QUORUM = 0.9
-"""More than this share must take part: in a swarm of up to ten, everybody."""
 _FAR_BEHIND = 2
 """A member is far behind if another has taken more than so many times its steps."""
 _UPDATES_OF_SLOW = 3
 """So many updates tell a slow member from one that is finishing."""
 _AWAKE_MIN = 1 / 3
 """Of the swarm at its largest; fewer do not stand for it, as at the end of a run."""
-
-
-def is_quorum(taking_part: int, members: int) -> bool:
-    """Return whether so many stand for a swarm: for the model that it serves, and for a seal."""
-    return taking_part > QUORUM * members
 
 
 class Contributors:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from p2pfl.absence.contributors import Contributors, is_quorum
+from p2pfl.absence.contributors import Contributors
 from p2pfl.absence.likeness import Likeness
 from p2pfl.absence.teachers import Teachers
 from p2pfl.core.generations import generation_of, is_behind
@@ -32,6 +32,7 @@ from p2pfl.core.results.provenance import (
     is_negligible,
 )
 from p2pfl.models.keeper import Keeper
+from p2pfl.node.members.record import is_quorum
 from p2pfl.node.members.roll_call import News
 from p2pfl.node.mode_parts import TICK_S
 from p2pfl.node.result_store import in_scratch

@@ -35,6 +35,7 @@ from p2pfl.models.early_stopping import EarlyStopping
 from p2pfl.models.score_watch import ScoreWatch, figure_of, least_fall, noise_of
 from p2pfl.models.trainers import Company
 from p2pfl.node.member_status import overloaded_members
+from p2pfl.node.members.record import is_quorum
 from p2pfl.node.result_store import ModelWriter, ResultStore, in_scratch
 from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
 
@@ -260,8 +261,11 @@ class BestModel:
 
     def _may_lean(self, score: Score) -> bool:
         """Whether members are away, and these rows would reward a model for forgetting them."""
-        # one who sleeps in turn, or stays away for a day, is no longer among the contributors
-        missed = self._company.unsettled | self._node.member_record.away
+        record, missed = self._node.member_record, self._company.unsettled
+        staying = 1 + len(record.present)
+        if not is_quorum(staying, staying + len(record.away)):
+            # one who sleeps in turn, or stays away for a day, is no longer among the contributors
+            missed |= record.away
         return bool(self._company_of_best & missed) and not score.has_all_classes
 
     def _has_more_company(self, score: Score, found: Evaluation, best: Score) -> bool:

@@ -160,3 +160,29 @@ async def test_no_model_becomes_the_best_by_forgetting_a_member_that_is_not_awai
     await asyncio.sleep(12)
     assert [len(node.keeper.latest().contributors) for node in staying] == [2, 2]
     assert [node.keeper.best.provenance.at for node in staying] == chosen
+
+
+@pytest.mark.slow
+@virtual
+async def test_the_best_model_is_still_chosen_while_under_a_tenth_are_away(swarm, tmp_path):
+    def device(place):
+        tested = place % 10 != TEST_Y
+        task = SimpleNamespace(
+            model=MLP(64, 10),
+            learning_rate=0.02,
+            train_data=lambda: (X[place::11], Y[place::11]),
+            test_data=lambda: (TEST_X[tested], TEST_Y[tested]),
+        )
+        task = replace(task_in_memory(task), is_embedded=True)
+        learner = build_learner(task, swarm="default", seed=0)
+        pace = {"cycle_min_s": 1.0, "evaluate_every_s": 1.0, "steps_max": 10}
+        return start(swarm, tmp_path, f"{place:x}1", learner, 1, train=pace)
+
+    first, *_ = map(device, range(11))
+    await asyncio.sleep(15)
+    await swarm.stop("a1")
+    await asyncio.sleep(3)
+    chosen = first.keeper.best.provenance.age
+    await asyncio.sleep(10)
+    assert len(first.member_record.away) == 1
+    assert first.keeper.best.provenance.age > chosen

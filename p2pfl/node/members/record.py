@@ -36,6 +36,8 @@ GIVEN_UP_S = 7 * DAY_S
 STALLED_S = 30.0
 PATIENCE = 3
 """What a member has done once, to pause or to stay away, may next take so many times as long."""
+QUORUM = 0.9
+"""More than this share must take part: in a swarm of up to ten, everybody."""
 RETIRED_EXTENSION, DENIED_EXTENSION = "retired", "denied"
 """Carry a record's retirements and denials in packets."""
 _FINDING_S = 3.0
@@ -43,6 +45,11 @@ _FINDING_S = 3.0
 _PAUSE_MIN_S = 0.3
 _PAUSE_KEPT = 0.8
 _CHANGES_KEPT = 64
+
+
+def is_quorum(taking_part: int, members: int) -> bool:
+    """Return whether so many stand for a swarm: for the model that it serves, and for a seal."""
+    return taking_part > QUORUM * members
 
 
 class MemberChange(NamedTuple):

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
-from p2pfl.absence.contributors import is_quorum
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.results.seal import SITES_MAX, Site, Unsigned, Why
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.node.members.namesakes import replaced_members
+from p2pfl.node.members.record import is_quorum
 from p2pfl.results.rules.statement import Statement
 
 
