@@ -7,6 +7,7 @@ from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.dropout import _DropoutNd
 
 from p2pfl.learning.pytorch.loss import Result
 from p2pfl.ports import Teacher
@@ -28,24 +29,32 @@ class Distillation:
             for layer in module.modules()
             for name, one in layer.named_buffers(recurse=False)
         ]
+        self._dropouts = [one for one in module.modules() if isinstance(one, _DropoutNd)]
 
     def odds(self, forward: Callable[[], Result]) -> Tensor:
         """Return the teacher's (n, classes) share of the targets.
 
         The module stays in the student's mode. Seed both passes alike, so that they have the same
-        dropout: a student that sees more noise than its teacher unlearns the kept classes.
+        dropout: a student that sees more noise than its teacher unlearns the kept classes. So
+        does one whose teacher is scaled down for that noise, so a pass without it sets the scale.
         """
         with torch.no_grad(), self._as_teacher():
             result = forward()
-        odds: Tensor = result.outputs.float().softmax(1)
-        classes = torch.from_numpy(self.teacher.classes).to(odds.device)
-        odds = (odds * classes).scatter(1, _labels(result), 0)
-        of_row = odds.sum(1)
-        has_label = result.targets[:, None] == torch.arange(len(classes), device=odds.device)
+            odds = calm_odds = self._odds_of(result)
+            if dropouts := [one for one in self._dropouts if one.training and one.p]:
+                with _switched_off(dropouts):
+                    calm_odds = self._odds_of(forward())
+        of_row = calm_odds.sum(1)
+        has_label = result.targets[:, None] == torch.arange(odds.shape[1], device=odds.device)
         means = (has_label * of_row[:, None]).sum(0) / has_label.sum(0).clamp(min=1)
         of_label = (has_label * means).sum(1)
         excess = torch.maximum(of_row / Teacher.ROW_SHARE, of_label / Teacher.LABEL_SHARE)
         return torch.div(odds, excess.clamp(min=1)[:, None])
+
+    def _odds_of(self, result: Result) -> Tensor:
+        odds: Tensor = result.outputs.float().softmax(1)
+        classes = torch.from_numpy(self.teacher.classes).to(odds.device)
+        return (odds * classes).scatter(1, _labels(result), 0)
 
     @contextmanager
     def _as_teacher(self) -> Iterator[None]:
@@ -62,6 +71,17 @@ class Distillation:
                 one.data = values
             for layer, name, values in buffers:
                 setattr(layer, name, values)
+
+
+@contextmanager
+def _switched_off(dropouts: list[_DropoutNd]) -> Iterator[None]:
+    try:
+        for one in dropouts:
+            one.training = False
+        yield
+    finally:
+        for one in dropouts:
+            one.training = True
 
 
 def _labels(result: Result) -> Tensor:
