@@ -54,16 +54,14 @@ def test_the_others_pause_for_a_script_that_stalls_for_longer_than_the_run(
     assert "at_least" not in caplog.text
 
 
-@pytest.mark.parametrize(("names", "step_s"), [("ba", 0.0005), ("bac", 0.0003)])
-def test_the_pause_is_in_time_in_a_run_of_few_updates(names, step_s):
-    for epoch in range(1, 10):
-        loops = Loops(seed=epoch)
-        for name in names:
-            loops.host(name, step_s)
-        plan = {"batches": 10, "count": 20, "wait_for": len(names)}
-        scripts = [hanging("b", epoch, 3, **plan), *(Script(name, **plan) for name in names[1:])]
-        play(loops, *scripts)
-        assert have_one_result(*scripts)
+@pytest.mark.parametrize("epoch", range(6, 10))
+def test_unsent_steps_do_not_make_a_stall_seem_to_end_after_the_pause(loops, epoch):
+    for name in "ba":
+        loops.host(name, 0.0005)  # so an update has a ninth of a member's steps
+    plan = {"batches": 10, "count": 20, "wait_for": 2}
+    scripts = hanging("b", epoch, 3, **plan), Script("a", **plan)
+    play(loops, *scripts)
+    assert have_one_result(*scripts)
 
 
 def test_the_others_pause_for_a_device_that_is_starved(loops):

@@ -60,30 +60,23 @@ class Stragglers:
         if not (protected := self.protected):
             return []
         progress = self._progress
-        own, value, span = progress.own, progress.value(), progress.update_span
-        bound = min(progress.value(progress.latest_batches), safe_until(own, span))
+        value = progress.value()
+        bound = min(progress.value(progress.latest_batches), safe_until(progress.own))
         return [
             one
             for key, one in progress.others.items()
-            if key in protected and safe_until(one, span) < bound and not is_lost(one, value)
-            if _place(one) < _place(own)
+            if key in protected and safe_until(one) < bound and not is_lost(one, value)
             if not one.seat.most or is_due(one.batches, one.seat.most, value)
         ]
 
     @property
     def waiting(self) -> str:
         """Says for whom this member pauses; empty if it does not."""
-        awaited, span = self.awaited(), self._progress.update_span
-        first = min(awaited, key=lambda one: safe_until(one, span), default=None)
-        return self._text(first.seat.name) if first else ""
+        awaited = self.awaited()
+        return self._text(min(awaited, key=safe_until).seat.name) if awaited else ""
 
     def _text(self, name: str) -> str:
         return (
             f"pausing for {name}, which is slow or stalls, since the result would be partial "
             f"without its steps; {self._wait_s / 60:g} min at most"
         )
-
-
-def _place(work: Work) -> tuple[int, int]:
-    """Order the members, furthest behind first, alike for all: each has a span of its own."""
-    return safe_until(work, 0), work.reached

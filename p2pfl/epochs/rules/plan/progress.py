@@ -154,7 +154,9 @@ class SwarmProgress:
             jump = max(jump, (batches - 1) * DONE // own.plan)
         # in a very short run, a single step of another member is a long time
         if LONG * (now - own.reached - jump) > now and (now - own.reached) * own.plan > 2 * DONE:
-            idle = own.reached, now
+            # its unsent steps count here already, but reach the common model after the absence
+            unsent = now - self.value(-self.unsent)
+            idle = max(own.reached - unsent, 0), now - unsent
         self.trained = Trained(self.trained.batches + batches, self.value(batches), *idle)
         self.latest_batches = batches
 
@@ -164,7 +166,9 @@ class SwarmProgress:
         On a slow line the others have as much work on its way here as this member has for them.
         The progress jumps when that arrives, and such a jump is no absence of this member.
         """
-        self.excused_until = max(self.excused_until, self.own.reached + self.update_span)
+        own, batches = self.own, max(self._update_batches, self.unsent)
+        until = own.reached + own.reached * batches // max(own.batches, 1)
+        self.excused_until = max(self.excused_until, until)
 
     def end(self, value: int) -> None:
         """Take the progress at which this member stops; it may have jumped there after a pause."""
@@ -190,12 +194,6 @@ class SwarmProgress:
     def unsent(self) -> int:
         """The batches that its next update will have."""
         return self.trained.batches - max(self._held[2], self._dropped)
-
-    @property
-    def update_span(self) -> int:
-        """How far the progress moves during one update of this member."""
-        own = self.own
-        return own.reached * max(self._update_batches, self.unsent) // max(own.batches, 1)
 
     @property
     def others(self) -> Mapping[str, Work]:

@@ -80,18 +80,14 @@ def is_lost(work: Work, progress: int) -> bool:
     return any(_is_too_long(*span, work, DONE) for span in spans)
 
 
-def safe_until(work: Work, update_span: int) -> int:
+def safe_until(work: Work) -> int:
     """Return how far the run may go without a further step of this member, or it falls short.
 
     One that is too slow leaves the first half free, and does its tenth during the second.
-
-    Args:
-        update_span: see `SwarmProgress.update_span`. The progress rises by about so much after a
-            pause has begun, as all members' unsent steps arrive.
     """
     half, quarter = DONE // 2, DONE // LONG
     long = max(quarter, 2 * DONE // work.plan)
-    by_absence = max(work.reached + long, min(work.reached + half, DONE - quarter) - update_span)
+    by_absence = max(work.reached + long, min(work.reached + half, DONE - quarter))
     by_batches = max(half, _LITTLE * work.batches * DONE // work.plan)
     until = min(by_absence, by_batches)
     return DONE if until >= DONE else until - _UNDER_WAY
