@@ -149,6 +149,8 @@ class Meetings:
         # One that has gone on without them has lost some, as when its model was replaced.
         wanted = holding("", replica.origin, replica.limit).held
         lacking = {key for key, part in self.board.ahead().items() if part.held != wanted}
+        # One that has opened another stream may have lost them after it went on.
+        lacking |= {author for author, _ in replica.log.counts.keys() - replica.limit.keys()}
         return replica.can_add or all(key in present and key not in lacking for key in holders)
 
     def release(self) -> None:
