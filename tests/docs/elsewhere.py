@@ -4,6 +4,7 @@ A command counts if the test starts a process for it, or if it succeeds in the t
 """
 
 import subprocess
+import sys
 from contextlib import contextmanager
 
 import pytest
@@ -63,9 +64,8 @@ def pytest_runtest_call(item: pytest.Item):
 def _commands_run():
     """Collect the words of each command."""
     from p2pfl.cli import cli
-    from tests.integration.nodes import Forked
 
-    run, main, popen, fork = [], cli.main, subprocess.Popen.__init__, Forked.__init__
+    run, main, popen = [], cli.main, subprocess.Popen.__init__
 
     def in_this_process(args, **options):
         status = 1
@@ -90,5 +90,9 @@ def _commands_run():
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(vars(cli), "main", in_this_process)
         patch.setattr(subprocess.Popen, "__init__", started)
-        patch.setattr(Forked, "__init__", forked)
+        if sys.platform != "win32":  # which cannot fork
+            from tests.integration.nodes import Forked
+
+            fork = Forked.__init__
+            patch.setattr(Forked, "__init__", forked)
         yield run
