@@ -124,7 +124,7 @@ class Teacher:
     of a row is q + (1 - sum q) one_hot(y). It takes unfamiliar rows for absent classes, so q is
     scaled down until it never outvotes the label: to `ROW_SHARE` of any row, and to `LABEL_SHARE`
     of a batch's rows with one label. That tighter bound on each single row would wear the kept
-    classes away, since some rows do look like them.
+    classes away, since some rows do look like them. The bounds are on q without dropout.
 
     Attributes:
         weights: (d,) float32, which nobody changes.
