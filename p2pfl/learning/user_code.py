@@ -91,6 +91,7 @@ class UserLearner(Wrapper):
         self.initial = running("model()")(inner.initial)
         self.step = running("training", own)(inner.step)
         self.evaluate = running("evaluation")(inner.evaluate)
+        self.evaluate_kept = running("evaluation")(Wrapper(inner).evaluate_kept)
         self.restore = user_errors("resuming from the checkpoint", path)(Wrapper(inner).restore)
 
 

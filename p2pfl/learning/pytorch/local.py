@@ -9,16 +9,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection
 
+import torch
+from torch import Tensor, nn
+
 from p2pfl.core.parameters.sparse import shape_of, tensor_names
+from p2pfl.errors import StateError
 from p2pfl.learning.pytorch.arrays import copied_arrays, from_arrays
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
-from p2pfl.ports import MODEL, TIED, State, pack_json, unpack_json, with_prefix
+from p2pfl.ports import MODEL, PROGRESS, TIED, State, pack_json, unpack_json, with_prefix
 
 log = logging.getLogger(__name__)
 
 RESHAPED = "reshaped"
 """JSON entry of a `State`: names of tensors that training made, or gave another shape."""
+TABLES = nn.Embedding, nn.EmbeddingBag
 
 
 class LocalTensors:
@@ -40,6 +45,7 @@ class LocalTensors:
         self._shared = set(shared)
         self._frozen = set(frozen)
         self._saved = dict.fromkeys(private)
+        self._trained = [name for name in private if tensors[name].requires_grad]
         self._first_shapes = {name: tensors[name].shape for name in (*private, *frozen)}
         self._first_shapes |= {name: tensors[first].shape for name, first in tensors.tied.items()}
         self.watch = FrozenWatch(tensors.__getitem__, frozen)
@@ -70,24 +76,38 @@ class LocalTensors:
         return state
 
     def restore(self, state: State) -> None:
-        """Set the values; one that the program now builds differently is dropped with a warning."""
+        """Set the values; an embedding table that has grown since keeps its further rows.
+
+        Raises:
+            StateError: the model has changed in any other way.
+        """
         arrays = with_prefix(state, MODEL)
         names = tensor_names(arrays)
         reshaped = unpack_json(state[RESHAPED]) if RESHAPED in state else []
         self.follow_changes()
+        for name in names:
+            self._check_fit(name, shape_of(arrays, name), is_reshaped=name in reshaped)
+        unsaved = [name for name in self._trained if name not in names and self._tensors.has(name)]
+        if unsaved and (names or PROGRESS in state):  # any other state is not a learner's own
+            raise _changed(f"it has no local '{unsaved[0]}'")
         for name in self._saved.keys() - set(names):
             self._undo(name)
-        restored = []
         for name in names:
-            shape = shape_of(arrays, name)
-            fits = name in reshaped or shape == self._first_shapes.get(name)
-            is_own = name not in self._shared
-            if fits and is_own and self._tensors.assign(name, from_arrays(arrays, name)):
-                restored.append(name)
-            else:
-                log.warning("saved '%s' %s no longer fits the model: dropped", name, shape)
-        self._saved |= dict.fromkeys(restored)
-        self.watch.forget(restored)
+            value = with_new_rows(self._tensors, name, from_arrays(arrays, name))
+            if not self._tensors.assign(name, value):
+                raise _changed(f"it has a local '{name}', and the model now has no place for it")
+        self._saved |= dict.fromkeys(names)
+        self.watch.forget(names)
+
+    def _check_fit(self, name: str, shape: tuple[int, ...], *, is_reshaped: bool) -> None:
+        now = self._first_shapes.get(name)
+        if name in self._shared or (now is None and not is_reshaped):
+            raise _changed(f"it has a local '{name}', and the model now has none")
+        if not (is_reshaped or shape == now or _has_grown(self._tensors, name, shape)):
+            raise _changed(
+                f"its local '{name}' has the shape {tuple(shape)}, now {tuple(now or ())}, and "
+                "only an nn.Embedding may change, by further rows"
+            )
 
     def _undo(self, name: str) -> None:
         """Roll back a tensor that changed, or was made, after the restored state was taken."""
@@ -113,3 +133,25 @@ class LocalTensors:
                 abbreviated(changed, self._shared),
             )
             self._saved |= dict.fromkeys(changed)
+
+
+def with_new_rows(tensors: NamedTensors, name: str, saved: Tensor) -> Tensor:
+    """Return a saved value, followed by the rows that its embedding table has gained since."""
+    if not _has_grown(tensors, name, saved.shape):
+        return saved
+    return torch.cat([saved, tensors[name].detach()[len(saved) :].to(saved)])
+
+
+def _has_grown(tensors: NamedTensors, name: str, shape: tuple[int, ...]) -> bool:
+    """Only in an embedding table is a row known to keep its meaning when others follow."""
+    if not (tensors.has(name) and isinstance(tensors.places[name][0], TABLES)):
+        return False
+    now = tensors[name].shape
+    return len(shape) == 2 and shape[1:] == now[1:] and shape[0] < now[0]
+
+
+def _changed(how: str) -> StateError:
+    return StateError(
+        f"the model has changed since it was saved: {how}; undo that change to continue, or give "
+        "another state directory to begin anew"
+    )

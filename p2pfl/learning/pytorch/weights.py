@@ -27,7 +27,7 @@ from p2pfl.core.parameters import CHUNK, SQRT, Entry, Layout, Vector, is_finite
 from p2pfl.core.parameters.arrays import HOST, Array, Arrays
 from p2pfl.core.parameters.halves import Halves
 from p2pfl.core.parameters.settings import Setting, Settings
-from p2pfl.errors import TaskError
+from p2pfl.errors import StateError, TaskError
 from p2pfl.learning.data.loader import as_tensor
 from p2pfl.learning.outputs import saved_settings, settings_entry
 from p2pfl.learning.pytorch.adapters import may_merge, unmerged
@@ -287,12 +287,19 @@ class ModuleWeights:
 
     @contextmanager
     def using_private(self, state: State) -> Iterator[None]:
-        """Give the model the private values of a `state` for the length of the block."""
+        """Give the model the private values of a `state` for the length of the block.
+
+        Raises:
+            TaskError: they do not fit it.
+        """
         with self.writing():
             own = self._local.state()
-            self._local.restore(state)
         try:
+            with self.writing():
+                self._local.restore(state)
             yield
+        except StateError as error:
+            raise TaskError(f"an earlier model cannot be scored, since {error}") from None
         finally:
             with self.writing():
                 self._local.restore(own)
@@ -483,10 +490,10 @@ class ModuleWeights:
             raise TaskError(self._tensors.unshared)
 
     def restore(self, state: State) -> None:
-        """Set the values of a `state`; one that no longer fits starts anew, with a warning.
+        """Set the values of a `state`.
 
         Raises:
-            StateError: it was trained with other labels or options; nothing was changed.
+            StateError: it was trained with other labels, options or local layers.
         """
         saved = saved_settings(state)
         self._settings.check(saved)

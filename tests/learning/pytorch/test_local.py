@@ -9,7 +9,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 
 import p2pfl
-from p2pfl.errors import LearnerError
+from p2pfl.errors import LearnerError, StateError, TaskError
 from p2pfl.learning.pytorch.moments import Moments
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.storage.export import export
@@ -218,3 +218,51 @@ def test_a_frozen_part_that_was_built_in_inference_mode_joins_and_resumes(affine
             optimizer.step()
             swarm.step()
     assert swarm.provenance.age == 2
+
+
+def with_users(users, width=3, extra=None):
+    """Return a learner whose local table has a row for each user; only three of them have data."""
+
+    def model():
+        layers = {"head": nn.Linear(3, 3), "users": nn.Embedding(users, width)}
+        return nn.ModuleDict(layers | (extra or {}))
+
+    def step(net, batch):
+        return cross_entropy(net.head(net.users(batch[1])[:, :3]), batch[1])
+
+    return learner(model, step=step, shared=lambda name: name.startswith("head"))
+
+
+def trained_state(made):
+    made.step(made.initial(), 3, None)
+    return made.state()
+
+
+def test_a_local_table_that_has_grown_keeps_its_rows():
+    saved, grown = trained_state(with_users(3)), with_users(5)
+    drawn = grown.state()["model:users.weight"]
+    grown.restore(saved)
+    expected = np.concatenate([saved["model:users.weight"], drawn[3:]])
+    np.testing.assert_array_equal(grown.state()["model:users.weight"], expected)
+    assert grown.evaluate_kept(grown.initial(), saved) == grown.evaluate(grown.initial())
+
+
+@pytest.mark.parametrize(
+    ("users", "width", "extra", "message"),
+    [
+        (3, 3, {"own": nn.Linear(2, 2)}, r"'users.weight' has the shape \(4, 3\), now \(3, 3\)"),
+        (5, 4, {"own": nn.Linear(2, 2)}, r"'users.weight' has the shape \(4, 3\), now \(5, 4\)"),
+        (4, 3, {"own": nn.Linear(2, 3)}, r"'own.weight' has the shape \(2, 2\), now \(3, 2\)"),
+        (4, 3, {}, "a local 'own.weight', and the model now has none"),
+        (4, 3, {"own": nn.Linear(2, 2), "more": nn.Linear(1, 1)}, "no local 'more.weight'"),
+    ],
+)
+def test_any_other_change_of_local_layers_is_refused(users, width, extra, message):
+    saved = trained_state(with_users(4, extra={"own": nn.Linear(2, 2)}))
+    changed = with_users(users, width, extra)
+    before = changed.state()
+    with pytest.raises(StateError, match=message):
+        changed.restore(saved)
+    with pytest.raises(TaskError, match=message):  # which does not stop a node
+        changed.evaluate_kept(changed.initial(), saved)
+    np.testing.assert_equal(changed.state(), before)
