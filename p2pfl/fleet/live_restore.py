@@ -8,16 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfl.core.generations import GENERATION_MAX, generation_of, leading_steps, next_generation
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
 from p2pfl.core.weights import Cause
 from p2pfl.errors import ConfigError, StateError, TaskError
+from p2pfl.fleet import local_layers
 from p2pfl.fleet.restore_rules import INITIAL, private_choice, restored_age
 from p2pfl.fleet.restoring import Restoring
 from p2pfl.node.members.reach import Reach, reach
-from p2pfl.ports import MODEL, Checkpoint, State, StoredModel
+from p2pfl.ports import Checkpoint, StoredModel
 from p2pfl.runtime.work import frozen_copy
 
 if TYPE_CHECKING:
@@ -72,8 +74,12 @@ class LiveRestore:
                 f"nothing is restored, since the present model could not be kept: {fault}; mend "
                 "that, or run the command at another member"
             )
-        if node.learner.has_private and not node.learner.is_loop:
-            await self._restoring.serial(self._restore_private, chosen.learner)
+        if node.learner.has_private and not is_anew:
+            if not node.learner.is_loop:  # a loop's module is its own thread's to change
+                await self._restoring.serial(
+                    partial(local_layers.take, node.learner), chosen.learner
+                )
+            local_layers.tell(node.recorder, has_match=not node.learner.is_loop)
         origins = self._restoring.origins
         age = restored_age(chosen.age, next_generation(self._highest_generation()))
         origins.own = origins.own.restored(node.id, self._node.today(), is_anew=is_anew)
@@ -144,12 +150,6 @@ class LiveRestore:
         if listed.reason == BEST and score is not None and score.is_private:
             raise private_choice(choice)
         return model
-
-    def _restore_private(self, kept: State) -> None:
-        """Take the layers that a model does not share; the schedule goes on, as at the peers."""
-        learner = self._node.learner
-        private = {name: array for name, array in kept.items() if name.startswith(MODEL)}
-        learner.restore({**learner.state_without_moments(), **private})
 
     def reach(self) -> Reach:
         """Sort the present members by whether they are known to have this node's generation."""

@@ -8,6 +8,7 @@ kept only if it has trained alone for long, or has so few steps that the node co
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pfl.absence.shared_model import SharedModel
@@ -24,12 +25,14 @@ from p2pfl.core.results.provenance import (
 )
 from p2pfl.core.weights import Cause
 from p2pfl.core.wire.capabilities import Capability
+from p2pfl.fleet import local_layers
 from p2pfl.fleet.origins import Origins
 from p2pfl.gossip.rules.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.gossip.rules.exchange.replica import KEPT
 from p2pfl.models.keeper import Keeper
 from p2pfl.models.replacements import Replacements
 from p2pfl.ports import Checkpoint
+from p2pfl.runtime.work import frozen_copy
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
@@ -107,6 +110,7 @@ class Restoring:
         if not self.origins.is_gossiping:
             return
         is_given_up = cause is Cause.RESTORE and not age and self._is_trained()  # by a relay
+        in_memory: list[Checkpoint] = []
         if is_given_up or (cause.is_peers_model and self._loses_training(age, cause)):
             # nothing is copied, since the node goes on with other arrays
             model = self.keeper.results.model(*self.present())
@@ -114,15 +118,36 @@ class Restoring:
             whose = "another experiment's model" if is_given_up else whose
             self.replacements.add(model, f"{whose} of age {steps_of(age):,}")
             self._spawn(self.flush(), name="replaced model")
+            in_memory = [model, *self.keeper.writer.pending.values()]
         if not KEPT[cause].scores:
             self.keeper.forget_scores()
             self._node.rest.wake(self._node.clock())
         if cause is Cause.PEERS_RESTORE:
-            # or a power cut would bring the discarded model back; the task runs after the change
-            self._spawn(self._node.checkpointer.save_soon(), name="checkpoint")
+            self._spawn(self._after_peers_restore(in_memory), name="checkpoint")
         if cause.is_peers_model:
             self.origins.on_replaced(age)
         self._caught_up_to = steps_of(age) if KEPT[cause].mean else 0
+
+    async def _after_peers_restore(self, in_memory: list[Checkpoint]) -> None:
+        """Fit the local layers, and save, or a power cut would bring the discarded model back.
+
+        Args:
+            in_memory: the replaced model and the unwritten ones; none if no training was lost.
+        """
+        node, learner, origin = self._node, self._node.learner, self.origin
+        is_anew = origin.is_dated and 0 < origin.version == origin.anew_version
+        if learner.has_private and in_memory and not is_anew:
+            # a choice by private test data would show in the updates that follow
+            has_test = learner.evaluation_steps is not None and not node.config.hides_test_results
+            fit = partial(local_layers.fit, learner, may_score=has_test and not learner.is_loop)
+            async with self.serial.turn() as run:  # so that no step is taken with spoilt layers
+                weights = await frozen_copy(self._state.weights.read(), node.scratch)
+                kept = local_layers.kept_models(self.store, in_memory)
+                steps = steps_of(self._state.age) + _UNMIXED_CYCLES * self._state.cycle_steps
+                has_match = await run(fit, weights, steps, kept)
+            self._state.weights.on_written()  # a program's copy of the model is out of date
+            local_layers.tell(node.recorder, has_match=has_match)
+        await node.checkpointer.save_soon()
 
     def _loses_training(self, age: int, cause: Cause) -> bool:
         """Whether the model has training that a peer's model of this age may lack."""
