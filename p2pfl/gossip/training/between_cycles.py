@@ -79,7 +79,7 @@ class BetweenCycles:
     _faults: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self._began = self.clock()
+        self._began, self._reloaded = self.clock(), self.learner.reloaded
         reload_s = self.learner.reload_every_s or math.inf
         self._scoring = Periodic(self.config.train.evaluate_every_s, math.inf)
         self._reloads = Periodic(reload_s, self._began + reload_s)
@@ -166,6 +166,9 @@ class BetweenCycles:
     async def reload_if_due(self) -> bool:
         """Have the learner read its data again; return whether it has others to train on now."""
         learner, progress, reloads = self.learner, self.progress, self._reloads
+        if learner.reloaded is not self._reloaded:  # a step has refused new data
+            self._reloaded = learner.reloaded
+            self._note_refusal(learner.reloaded.fault)
         has_waited, self._awaited_batch = self._awaited_batch, learner.awaits_batch
         if has_waited and not self._awaited_batch:
             self._on_other_data(are_new=learner.reload_every_s is not None)
@@ -183,6 +186,7 @@ class BetweenCycles:
             return False
         finally:
             reloads.record(began, self.clock())
+        self._reloaded = learner.reloaded
         self._note_refusal(learner.reloaded.fault)
         if learner.reloaded.has_new_test and self.keeper is not None:
             self.keeper.on_new_test_data()

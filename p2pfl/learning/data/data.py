@@ -231,12 +231,17 @@ def _in_memory(data: Data) -> tuple[Sequence[NDArray[Any]], NDArray[np.intp] | s
 
 
 def sorted_hashes(data: Data) -> NDArray[np.uint64]:
-    """Return those of all rows; none unless the data are in memory."""
+    """Return `hashes_of` the data in ascending order."""
+    return np.sort(hashes_of(data))
+
+
+def hashes_of(data: Data) -> NDArray[np.uint64]:
+    """Return one for each row, of its inputs and targets; none unless the data are in memory."""
     arrays, rows = _in_memory(data)
     if not arrays:
         return np.empty(0, np.uint64)
     hashes = np.sum([row_hashes(one, place) for place, one in enumerate(arrays)], axis=0)
-    return np.sort(hashes[rows])
+    return np.asarray(hashes[rows])
 
 
 def split_of(train: Data, test: Data) -> Split | None:

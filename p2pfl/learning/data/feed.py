@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, wait
+from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
@@ -40,7 +41,7 @@ class Feed:
         self._next: Future[Any] | None = None
         self._requests = SimpleQueue[Future[Any] | None]()
         weakref.finalize(self, self._requests.put, None).atexit = False
-        arguments = self._requests, _endless(weakref.proxy(self), batch_size, may_be_empty)
+        arguments = self._requests, partial(_endless, weakref.proxy(self), batch_size, may_be_empty)
         threading.Thread(target=_serve, args=arguments, name="p2pfl-stream", daemon=True).start()
 
     @property
@@ -61,8 +62,12 @@ class Feed:
         return self
 
     def __next__(self) -> Any:
-        batch, self._next = self.peek(), None
-        return batch
+        asked, self._next = self._ask(), None
+        return asked.result()
+
+    def drop(self) -> None:
+        """Forget the next batch, or the error that has come in its place."""
+        self._next = None
 
     def _ask(self) -> Future[Any]:
         if self._next is None:
@@ -86,9 +91,11 @@ def _endless(feed: Feed, batch_size: int, may_be_empty: bool) -> Iterator[Any]:
             threading.Event().wait(_RETRY_S)
 
 
-def _serve(asked: SimpleQueue[Future[Any] | None], batches: Iterator[Any]) -> None:
+def _serve(asked: SimpleQueue[Future[Any] | None], begin: Callable[[], Iterator[Any]]) -> None:
+    batches = begin()
     while (request := asked.get()) is not None:
         try:
             request.set_result(next(batches))
         except BaseException as error:  # the learner's thread raises it
             request.set_exception(error)
+            batches = begin()

@@ -50,6 +50,7 @@ from p2pfl.learning.pytorch.distillation import Distillation, with_odds
 from p2pfl.learning.pytorch.evaluation import Evaluator
 from p2pfl.learning.pytorch.loss import Forward, Result, check_classes
 from p2pfl.learning.pytorch.moments import Moments, restore_moments
+from p2pfl.learning.pytorch.new_rows import filled_up, has_finite_loss
 from p2pfl.learning.pytorch.norms import channel_sizes, needs_two_samples, without_leftovers
 from p2pfl.learning.pytorch.optimizer import Loss, Optimizer, training_bytes
 from p2pfl.learning.pytorch.optimizer_kinds import headroom_of
@@ -189,7 +190,7 @@ class TorchLearner(Learner):
             self._order = Batches(1, 1, self._order_rng)
         else:
             self.use(train)
-        self.evaluation_steps = None
+        self.evaluation_steps, self._test_rows = None, task.eval_batch_size or task.batch_size
         if not is_empty(parts.test):
             self.use_test(parts.test)
         self._capture(self._weights.state())
@@ -232,6 +233,26 @@ class TorchLearner(Learner):
         with self._computing:
             self._device.run(self._use, train)
 
+    def try_rows(self, data: Data, where: str, is_new: NDArray[np.bool_] | None = None) -> None:
+        """Compute the loss of all rows, or of those that are marked as new, and change nothing.
+
+        Raises:
+            TaskError: that has failed, or the loss is not finite.
+        """
+        loader = Loader(data, tuple, where) if isinstance(data, tuple) else data
+        size = self._test_rows if is_new is None else self._task.batch_size
+        if is_new is not None and not loader.has_sampler:
+            loader = filled_up(loader, is_new, size)
+        parts = self._module, self._forward, self._device
+        with self._computing:
+            try:
+                is_finite = self._device.run(has_finite_loss, *parts, loader, size)
+            finally:
+                self._set_training_mode()
+            # new data may be the cure for weights that have diverged
+            if not is_finite and self._device.run(self._weights.finite_parts, HOST) is not None:
+                raise TaskError(f"{where} has rows whose loss is not finite")
+
     def _use(self, train: Data) -> None:
         is_fed = self._mechanism is None and self._plan is None
         if is_fed and isinstance(train, Loader) and train.is_stream:
@@ -272,10 +293,14 @@ class TorchLearner(Learner):
 
     def _try_stream(self, feed: Feed) -> None:
         """Try the model on the first batch, which is still trained on afterwards."""
-        with user_errors("train_data()", self._task.path):
-            first = Loader([feed.peek()], tuple, "train_data()")
-        with channel_sizes(self._module) as sizes:
-            rows = self._checked(first, "train_data()")[2]
+        try:
+            with user_errors("train_data()", self._task.path):
+                first = Loader([feed.peek()], tuple, "train_data()")
+            with channel_sizes(self._module) as sizes:
+                rows = self._checked(first, "train_data()")[2]
+        except TaskError:
+            feed.drop()
+            raise
         feed.skips_leftovers = needs_two_samples(sizes, rows, "train_data()")
 
     def try_step(self) -> None:
@@ -497,6 +522,7 @@ class TorchLearner(Learner):
 
     def _restore(self, state: State) -> None:
         self._weights.restore(state)
+        self._batches = self._feed or self._endless_batches()
         with self._device.allocating(*_MOMENTS):
             restore_moments(self._optimizer.inner, state)
         if PROGRESS in state:

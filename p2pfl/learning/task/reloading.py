@@ -1,23 +1,29 @@
-"""Calls a task's data functions again while it trains. Data that cannot be used change nothing."""
+"""Calls a task's data functions again while it trains. Data that cannot be used change nothing.
+
+Test data and new rows in memory are tried at once. What fails only in training, such as a sample of
+a `Dataset`, costs one cycle, and earlier data return. A stream just goes on with its next batch.
+"""
 
 from __future__ import annotations
 
 import logging
 import math
 from collections import Counter
+from contextlib import suppress
 from copy import copy
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfl.errors import TaskError
+from p2pfl.errors import DeviceError, LearnerError, OutOfMemoryError, TaskError
 from p2pfl.learning.data.data import (
     Data,
     as_empty,
     count,
     digest_of,
     fingerprints,
+    hashes_of,
     is_empty,
     subset,
 )
@@ -25,7 +31,7 @@ from p2pfl.learning.partition import OWNERS, Shard
 from p2pfl.learning.task.loading import call_data, checked, own_part
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import Arrays, checked_data
-from p2pfl.ports import Learner, Reloaded, Wrapper
+from p2pfl.ports import Learner, Reloaded, Update, Wrapper
 
 if TYPE_CHECKING:
     from p2pfl.core.privacy.budget import Hashes
@@ -60,6 +66,11 @@ class Reloading(Wrapper):
         self.test_mark = count(parts.test), digest_of(parts.test)
         self.test = parts.test
         self._train = train
+        self._earlier: list[Data] = []  # the first training data, and the previous ones
+        self._may_have_changed = False
+        self.step = self._step  # as a method it would cost the inner learner its cues
+        # the learners without torch check all rows when they get them
+        self._try_rows = getattr(inner, "try_rows", lambda *_: None)
         if inner.present_data is not None:
             self.present_data = lambda: (replace(parts, test=self.test), self._train, shard)
 
@@ -70,13 +81,13 @@ class Reloading(Wrapper):
 
     def reload(self) -> str:
         """Use what the data functions give now; describe the change of the training data."""
-        train = self._train = self._use_anew()
-        known, digest = fingerprints(train), digest_of(train)
-        new = (Counter(known.tolist()) - Counter(self._known.tolist())).total()
-        dropped = len(self._known) + new - len(known)
-        is_edited = digest != self.data_digest or self.awaits_data != is_empty(train)
-        self._known, self.data_digest = known, digest
-        self.samples, self.awaits_data = count(train), is_empty(train)
+        before, known, mark = self._train, self._known, (self.data_digest, self.awaits_data)
+        self._note_train(self._use_anew())
+        new = (Counter(self._known.tolist()) - Counter(known.tolist())).total()
+        dropped = len(known) + new - len(self._known)
+        is_edited = mark != (self.data_digest, self.awaits_data)
+        if is_edited or not self.data_digest:
+            self._earlier[1:] = [before]
         has_new_rows = bool(new or not dropped)
         try:
             self.reloaded = Reloaded(has_new_rows, self.reload_test())
@@ -107,9 +118,35 @@ class Reloading(Wrapper):
                 f"{task.name}: learner() needs a method use_test(test) for new test data"
             )
         with user_errors("test_data()", task.path):
+            self._try_rows(test, "test_data()")
             self._inner.use_test(test)
         self.test_mark, self.test = mark, test
         return is_other
+
+    def _note_train(self, train: Data) -> None:
+        self._train, self._known, self.data_digest = train, fingerprints(train), digest_of(train)
+        self.samples, self.awaits_data = count(train), is_empty(train)
+
+    def _step(self, *arguments: Any) -> Update:
+        """See `Learner.step`; a failure that new data may have caused only drops the update."""
+        try:
+            return self._inner.step(*arguments)  # type: ignore[no-any-return]
+        except TaskError as error:
+            is_stream = not self.samples
+            is_fatal = isinstance(error, DeviceError) or (
+                isinstance(error, OutOfMemoryError) and not self._earlier
+            )
+            # a private step leaves out each record that fails, so none has caused this
+            if is_fatal or self.budget or not (self._may_have_changed or is_stream):
+                raise
+            if self._earlier and not is_stream:
+                self._note_train(self._earlier.pop())
+                if not self.awaits_data:
+                    with suppress(TaskError), user_errors("train_data()"):  # as if changed in place
+                        self._inner.use(self._train)
+            self._inner.restore(self._inner.state_without_moments())
+            self.reloaded = Reloaded(has_new_rows=False, fault=str(error))
+            raise LearnerError("a step has failed on new data") from error
 
     def _use_anew(self) -> Data:
         task = self._task
@@ -119,6 +156,10 @@ class Reloading(Wrapper):
             self._refuse_loss("train_data", had_samples=not self.awaits_data)
         else:
             with user_errors("train_data()", task.path):
+                # also if they are refused, since the program may have changed the earlier in place
+                self._may_have_changed |= digest_of(train) != (self.data_digest or None)
+                if (is_new := ~np.isin(hashes_of(train), hashes_of(self._train))).any():
+                    self._try_rows(train, "train_data()", is_new)
                 self._inner.use(train)
         return train
 
