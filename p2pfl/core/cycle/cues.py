@@ -46,10 +46,12 @@ class Cues:
         between_steps: such a learner calls it before it looks; an emulated device waits there.
         work: runs while the learner hands over or takes flows in.
         on_news: is told of each call and flow, so that a simulator need not look after each step.
+        zeros: the learner's one answer: the shared values that its training leaves at zero.
     """
 
     def __init__(self, size: int, cpu_clock: Callable[[], float]) -> None:
         self.on_news: Callable[[], None] | None = None
+        self.zeros: list[slice] = []
         self.plan = LoopPlan()
         self.follow: Follow | None = None
         self.between_steps: Callable[[], None] = lambda: None

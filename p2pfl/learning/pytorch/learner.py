@@ -400,6 +400,8 @@ class TorchLearner(Learner):
                             break
             self._peak_rate = max(self._peak_rate, *rates)
             self.headroom = headroom_of(optimizer.inner, shared) / optimizer.factor
+            if self.cues is not None:
+                self.cues.zeros = self._weights.zero_padding()
             optimizer.zero_grad()
             found = _read_losses(losses)  # it waits for the steps, which are no work
             with work:

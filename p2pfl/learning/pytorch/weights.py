@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from itertools import islice
+from itertools import accumulate, islice
 from typing import cast
 
 import numpy as np
@@ -44,7 +44,7 @@ from p2pfl.learning.pytorch.device_arrays import DeviceArrays
 from p2pfl.learning.pytorch.device_copy import differences
 from p2pfl.learning.pytorch.distributed import check_single_process
 from p2pfl.learning.pytorch.frozen import FrozenWatch
-from p2pfl.learning.pytorch.local import LocalTensors
+from p2pfl.learning.pytorch.local import TABLES, LocalTensors
 from p2pfl.learning.pytorch.norms import STATISTICS, can_be_held, hold_in_eval_mode
 from p2pfl.learning.pytorch.outputs import module_outputs
 from p2pfl.learning.pytorch.placement import Placement
@@ -117,6 +117,14 @@ class ModuleWeights:
             for name in self._measured
         ]
         self.layout = Layout(tuple(entries), self._facts(facts or {}))
+        starts = accumulate((entry.size for entry in entries), initial=0)
+        self._padding = [
+            (name, row, slice(at := start + row * table.embedding_dim, at + table.embedding_dim))
+            for name, start in zip(self._trained, starts, strict=False)
+            if type(table := self._tensors.places[name][0]) in TABLES
+            and (row := table.padding_idx) is not None
+            and not self[name][row].any()
+        ]
         self.placement = Placement(self.parameters)
         self.norm_layers = SharedNorms.among([self._tensors.places[n] for n in self._measured])
         travelling = {*self._trained, *self._measured}
@@ -438,6 +446,18 @@ class ModuleWeights:
     def parameters(self) -> list[Tensor]:
         """The shared parameters, in the layout's order."""
         return [self[name] for name in self._trained]
+
+    def zero_padding(self) -> list[slice]:
+        """The places of embeddings' rows of padding that began as zeros, and have had no gradient.
+
+        Call it after steps. Such a row does train if its table is also the model's last layer.
+        """
+        self._padding = [
+            (name, row, at)
+            for name, row, at in self._padding
+            if (gradient := self[name].grad) is None or not gradient[row].to_dense().any()
+        ]
+        return [at for *_, at in self._padding]
 
     def parameter_ids(self) -> set[int]:
         """The ids of all the module's parameters, shared or not."""

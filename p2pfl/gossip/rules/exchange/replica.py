@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import cached_property
+from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -369,6 +370,11 @@ class Replica:
     def _on_mixed(self, part: bytes) -> None:
         self.weights.on_written()
         if self.cues is not None:
+            # A codec spreads its rounding over a block, and no gradient would take it out of these.
+            for at, values in product(self.cues.zeros, (self.x, self.mean.values)):
+                if values is not None:
+                    with self.arrays.working():
+                        values[at] = 0
             self.cues.on_flow(part)
 
     def roll_back(self, good: Vector) -> Mixing:
