@@ -1,7 +1,9 @@
 """In a run by epochs, only updates cross the bus."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -18,9 +20,9 @@ from p2pfl.epochs.rules.local.pieces import Pieces
 from p2pfl.epochs.rules.model.common import NO_MOVE, CommonModel
 from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.epochs.training.task_weights import TaskWeights
-from p2pfl.learning.pytorch.bus import free_bytes
 from p2pfl.learning.pytorch.device_arrays import DeviceArrays
 from p2pfl.learning.pytorch.flat_parameters import FlatParameters
+from p2pfl.learning.pytorch.free_memory import lack_of_room
 from p2pfl.learning.pytorch.learner import TorchLearner
 from tests.accelerator.gpu import IS_REAL, NAME
 from tests.accelerator.test_gossip import INPUTS, TARGETS, network
@@ -245,25 +247,48 @@ def test_a_model_may_leave_its_device_during_the_run(loops, device):
     assert a[2] == b[2]
 
 
-def test_without_room_for_a_mirror_the_model_is_copied(loops, device, monkeypatch, caplog):
-    monkeypatch.setattr(getattr(torch, NAME), "get_per_process_memory_fraction", lambda _: 1e-6)
-    a, b = loops.together(a=lambda: member(device, NAME), b=lambda: member(device, "cpu"))
+@pytest.mark.parametrize(
+    ("shares", "dtype", "reason"),
+    [
+        ([1e-6], torch.float32, "lacks"),
+        ([1, 1, 1, 1e-6], torch.bfloat16, "is nearly full"),
+        ([RuntimeError("no such query")], torch.float32, "cannot tell its free memory (no such"),
+    ],
+    ids=["at first", "later", "unknown"],
+)
+def test_without_room_for_a_mirror_the_model_is_copied(
+    loops, device, monkeypatch, caplog, shares, dtype, reason
+):
+    monkeypatch.setattr(
+        getattr(torch, NAME), "get_per_process_memory_fraction", Mock(side_effect=shares)
+    )
+    a, b = loops.together(
+        a=lambda: member(device, NAME, dtype), b=lambda: member(device, "cpu", dtype)
+    )
     assert a[2] == b[2]
-    assert caplog.text.count("the whole model crosses to the CPU") == 1
+    assert caplog.text.count("the whole model crosses to the CPU") == caplog.text.count(reason) == 1
 
 
 @pytest.mark.parametrize(
-    ("cached", "peak", "share", "room"),
-    [(500, 500, 1, 100), (500, 500, 0.55, 50), (500, 200, 1, 400), (200, 900, 1, 100)],
-    ids=["all in use", "a limit of the process", "partly idle", "emptied"],
+    ("cached", "peak", "share", "room", "spare"),
+    [
+        (500, 500, 1, 100, 100),
+        (500, 500, 0.55, 50, 50),
+        (500, 200, 1, 100, 400),
+        (200, 900, 1, 100, 100),
+    ],
+    ids=["all in use", "a limit of the process", "partly idle, or a reset peak", "emptied"],
 )
-def test_room_is_what_training_does_not_need(monkeypatch, cached, peak, share, room):
+def test_room_is_what_training_does_not_need(monkeypatch, cached, peak, share, room, spare):
     backend = getattr(torch, NAME)
     monkeypatch.setattr(backend, "mem_get_info", lambda _: (100, 1000))
     monkeypatch.setattr(backend, "memory_reserved", lambda _: cached)
     monkeypatch.setattr(backend, "max_memory_allocated", lambda _: peak)
     monkeypatch.setattr(backend, "get_per_process_memory_fraction", lambda _: share)
-    assert free_bytes(torch.device(NAME)) == pytest.approx(room)
+    lack = partial(lack_of_room, torch.device(NAME))
+    assert (lack(room), lack(room + 7)) == ("", f"{NAME} lacks 7 B")
+    assert not lack(2 * spare, is_taken=True)
+    assert lack(2 * spare + 1, is_taken=True) == f"{NAME} is nearly full"
 
 
 @pytest.mark.parametrize(("dtype", "moves_to"), [(torch.float32, "cpu"), (torch.bfloat16, None)])

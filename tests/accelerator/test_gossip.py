@@ -4,6 +4,7 @@ import asyncio
 import logging
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -257,23 +258,46 @@ def test_a_loop_on_the_device_learns_with_one_on_a_cpu_what_neither_learns_alone
     assert "gossip computes on the CPU" not in caplog.text
 
 
-@pytest.mark.parametrize("cause", ["memory", "operator", "moved"])
+@pytest.mark.parametrize(
+    ("cause", "from_step", "reason"),
+    [
+        ("memory", 0, "standin:0 lacks"),
+        ("memory", 10, "is nearly full"),
+        ("query", 0, "cannot tell its free memory"),
+        ("operator", 10, "aten::dot is not implemented"),
+        ("moved", 10, None),
+    ],
+)
 @pytest.mark.usefixtures("standin")
-def test_a_loop_goes_on_with_the_host_and_says_why(loops, device, caplog, monkeypatch, cause):
-    def after_step(step, model):
-        if step == 10 and cause == "operator":
+def test_a_loop_goes_on_with_the_host_and_says_why(
+    loops, device, caplog, monkeypatch, cause, from_step, reason
+):
+    def spoil(step, model=None):
+        if step != from_step:
+            return
+        if cause == "memory":
+            monkeypatch.setattr(device, "mem_get_info", lambda _: (1 << 10, 1 << 40))
+        elif cause == "query":
+            monkeypatch.setattr(device, "mem_get_info", Mock(side_effect=RuntimeError))
+        elif cause == "operator":
             device.missing = ("dot",)
-        if step == 10 and cause == "moved":
+        else:
             model.cpu()
 
-    if cause == "memory":
-        monkeypatch.setattr(device, "mem_get_info", lambda _: (1 << 20, 1 << 40))
+    spoil(0)
     with caplog.at_level(logging.WARNING):
-        (places, loss), _ = pair(loops, NAME, after_step=after_step)
-    assert (places[9], places[-1]) == ("cpu" if cause == "memory" else NAME, "cpu")
+        (places, loss), _ = pair(loops, NAME, after_step=spoil)
+    assert (places[9], places[-1]) == (NAME if from_step else "cpu", "cpu")
     assert loss < 0.1
-    reason = {"memory": "lacks 0.00", "operator": "aten::dot is not implemented"}.get(cause)
     assert caplog.text.count(reason or "gossip computes on the CPU") == bool(reason)
+
+
+def test_a_loop_on_a_device_without_float64_learns_all_the_same(loops, standin, caplog):
+    standin.has_float64 = False
+    (places, loss), _ = pair(loops, NAME)
+    assert places[-1] == "cpu"
+    assert loss < 0.1
+    assert caplog.text.count("does not support float64") == 1
 
 
 async def test_a_task_on_the_device_mixes_with_one_on_a_cpu_and_each_opens_the_other(tmp_path):

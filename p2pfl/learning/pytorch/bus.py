@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Any
@@ -45,20 +44,3 @@ def download(tensors: Sequence[Tensor]) -> list[NDArray[Any]]:
             dtype = str(one.dtype).removeprefix("torch.")
             found[at], flat = flat[: one.nbytes].view(dtype).reshape(one.shape), flat[one.nbytes :]
     return [found[at] for at in range(len(tensors))]
-
-
-def free_bytes(device: torch.device) -> float:
-    """Return the memory that this process can take besides what it trains in; infinite if unknown.
-
-    Torch keeps the memory of a step's activations in a cache, and needs it again at the next step.
-    So only the part of that cache counts as free which was never in use at one time.
-    """
-    if device.type == "mps":
-        return torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
-    backend: Any = getattr(torch, device.type, None)
-    if not hasattr(backend, "mem_get_info"):
-        return math.inf
-    (free, total), reserved = backend.mem_get_info(device), backend.memory_reserved(device)
-    share = getattr(backend, "get_per_process_memory_fraction", lambda _: 1.0)(device)
-    needed = min(backend.max_memory_allocated(device), reserved)
-    return float(min(free + reserved, share * total) - needed)

@@ -17,7 +17,6 @@ from torch import Tensor
 from p2pfl.core.parameters import Vector
 from p2pfl.epochs.rules.model.products import Product
 from p2pfl.learning.data.loader import as_tensor
-from p2pfl.learning.pytorch.bus import free_bytes
 
 _WORK_COPIES = 4
 """Of the largest parameter in float32."""
@@ -99,15 +98,14 @@ def can_be_flat(parameters: Sequence[Tensor]) -> bool:
     return all(one.device == device and one.element_size() <= 4 for one in parameters)
 
 
-def lacking_bytes(parameters: Sequence[Tensor]) -> float:
-    """Return how much more their device would need for a mirror, the rest, and a copy of them."""
+def needed_bytes(parameters: Sequence[Tensor]) -> int:
+    """Return what their device needs for a mirror, the rest, and a copy of them."""
     size, work = sum(one.numel() for one in parameters), max(one.numel() for one in parameters)
     is_exact = all(one.dtype == torch.float32 for one in parameters)
     copy = (
         0 if is_exact else sum(one.nbytes for one in parameters)
     )  # else it takes the rest's place
-    needed = 4 * (2 * size + _WORK_COPIES * work) + copy
-    return max(needed - free_bytes(parameters[0].device), 0)
+    return 4 * (2 * size + _WORK_COPIES * work) + copy
 
 
 def add_product(product: Product, values: Vector) -> None:

@@ -9,8 +9,8 @@ import torch
 from torch import Tensor
 
 from p2pfl.core.parameters.arrays import HOST, Arrays
-from p2pfl.learning.pytorch.bus import free_bytes
 from p2pfl.learning.pytorch.device_arrays import DeviceArrays
+from p2pfl.learning.pytorch.free_memory import lack_of_room
 
 log = logging.getLogger(__name__)
 
@@ -53,21 +53,24 @@ class Placement:
         """Return where to compute from now on; call it between two steps."""
         if not self.may_use_device:
             return HOST
+        parameters = self._parameters()
+        device, size = parameters[0].device, sum(one.numel() for one in parameters)
+        needed = _KEPT_BYTES * size + _WORK_BYTES * min(size, DeviceArrays.batch)
         if self.on_device is None:
-            parameters = self._parameters()
-            device, size = parameters[0].device, sum(one.numel() for one in parameters)
-            needed = _KEPT_BYTES * size + _WORK_BYTES * min(size, DeviceArrays.batch)
-            if (lacking := _MARGIN * needed - free_bytes(device)) > 0:
-                return self._refuse(f"{device} lacks {lacking / 1e9:.2g} GB for that")
+            if lack := lack_of_room(device, _MARGIN * needed):
+                return self.refuse(lack)
             try:
                 self.on_device = DeviceArrays(device)
             except (RuntimeError, TypeError) as error:
-                return self._refuse(f"{device} gives it no stream: {error}")
+                return self.refuse(f"{device} gives it no stream: {error}")
         if fault := self.on_device.fault:
-            return self._refuse(f"it has failed on {self.on_device.device}: {fault}")
+            return self.refuse(f"it has failed on {device}: {fault}")
+        if lack := lack_of_room(device, needed, is_taken=True):
+            return self.refuse(lack)
         return self.on_device
 
-    def _refuse(self, reason: str) -> Arrays:
+    def refuse(self, reason: str) -> Arrays:
+        """Choose the host for good, and say why."""
         self._is_refused = True
         log.warning("gossip computes on the CPU and so exchanges less often, since %s", reason)
         return HOST

@@ -27,8 +27,9 @@ from p2pfl.learning.pytorch.flat_parameters import (
     FlatParameters,
     add_product,
     can_be_flat,
-    lacking_bytes,
+    needed_bytes,
 )
+from p2pfl.learning.pytorch.free_memory import lack_of_room
 from p2pfl.learning.pytorch.optimizer_watch import TorchOptimizerWatch
 from p2pfl.learning.pytorch.statistics import read_statistics, write_statistics
 from p2pfl.learning.pytorch.tensors import placement
@@ -36,7 +37,6 @@ from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.script_model import Aside
-from p2pfl.support.units import size_text
 
 log = logging.getLogger(__name__)
 
@@ -76,6 +76,9 @@ class LentModule:
     def lend(self, *, with_statistics: bool) -> Iterator[tuple[TrainedWeights, Vector]]:
         """See `LocalWeights`."""
         self._follow_placement()
+        if self._mirror is not None and not self._has_room():
+            z, self._flat, self._arrays, self._mirror = self.read(), None, None, None
+            self._copied.load(z)
         with self._writing(), ExitStack() as stack:
             if not self.is_direct:
                 yield stack.enter_context(self._copied.lend(with_statistics=with_statistics))
@@ -133,14 +136,18 @@ class LentModule:
         parameters = self._weights.parameters()
         if not can_be_flat(parameters):
             return False
-        if lacking := lacking_bytes(parameters):
+        if self._mirror is None:
+            lack = lack_of_room(parameters[0].device, needed_bytes(parameters))
+        else:  # all but the mirror lives only while the activations' memory is free
+            mirror_bytes = 4 * self._weights.layout.trained_size
+            lack = lack_of_room(parameters[0].device, mirror_bytes, is_taken=True)
+        if lack:
             log.warning(
-                "%s lacks %s for a copy of the common model, so the whole model crosses to the CPU "
-                "and back for each update, and updates are fewer; a smaller batch would make room",
-                parameters[0].device,
-                size_text(round(lacking)),
+                "the whole model crosses to the CPU and back for each update, and so updates are "
+                "fewer, since %s; a copy of the common model there would spare that",
+                lack,
             )
-        return not lacking
+        return not lack
 
     def _forget_mirror(self) -> None:
         if self._mirror is not None:
@@ -211,7 +218,8 @@ class LentModule:
         flat, mirror = self._flat, self._mirror
         if not (flat and mirror and self.has_mirror and self._placed == placement(parameters)):
             return None
-        own = DeviceCopy(parameters, read_statistics(weights))
+        with mirror.arrays.working():  # the CPU takes the copy if the device has no room for it
+            own = DeviceCopy(parameters, read_statistics(weights))
 
         def write_back() -> None:
             with weights.writing():
