@@ -63,7 +63,8 @@ class Pace:
 
     Attributes:
         work: runs while the node adds an update or exchanges.
-        step_s: the mean of the latest cycle.
+        step_s: the mean of the latest cycle. A loop's is the least of its latest few, since its
+            cycles also hold validations, checkpoints and a loader's start, which are no steps.
         line_s: the shortest cycle whose update the line carries.
         often_s: the cycle that the budget has chosen for small exchanges; else 0.
         floor_s: the shortest cycle without those.
@@ -99,6 +100,7 @@ class Pace:
         self._may_refuse = config.fault_model != "byzantine"
         self._controller = StepController(train)
         self._costs = deque([0.0], _KEPT)
+        self._steps_s = deque([0.0], _KEPT if is_loop else 1)
         self._spent_before = self._handed_over_s = self._answered = 0.0
         self._processor_share = 1.0
         self._began = self._exchanged_at = -math.inf
@@ -147,7 +149,8 @@ class Pace:
             self._handed_over_s = self._cues.work.seconds
         trained_s = max(seconds - queued_s, 0.0)
         self._controller.record_cycle(steps, trained_s)
-        self.step_s = seconds / steps
+        self._steps_s.append(seconds / steps)
+        self.step_s = min(self._steps_s)
         self._processor_share = trained_s / seconds if seconds else 1.0
         spent_s = self._spent_s
         # further answers must not lengthen the cycle, or it would have room for ever more of them

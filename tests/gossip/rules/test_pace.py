@@ -94,6 +94,18 @@ def test_a_node_that_many_call_spends_at_most_twice_the_share(answer_s):
     assert 0 < (pace.work.seconds - spent_s) / (now - since) <= 2 * SHARE * 1.05
 
 
+def test_a_loops_pauses_are_no_steps_even_at_its_start_or_in_every_other_cycle():
+    pace, _ = paced([], is_loop=True)
+    for _ in range(4):
+        pace.end_cycle(1, 30.0)
+        assert pace.least_cycle_s <= 0.5
+        pace.end_cycle(4, 2.0)
+    assert pace.least_cycle_s == 0.5
+    for _ in range(3):
+        pace.end_cycle(1, 30.0)
+    assert pace.least_cycle_s == 30, "steps that stay slow count"
+
+
 def test_a_loop_without_cues_is_paced_by_steps_and_pauses():
     pace = Pace(NodeConfig(), is_loop=True)
     assert (pace.begin_cycle(0), pace.pause_s(0)) == (1, 0.1)
