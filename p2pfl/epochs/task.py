@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any, cast
 
 from p2pfl.core.parameters import Vector
-from p2pfl.core.parameters.arrays import HOST
+from p2pfl.core.parameters.arrays import HOST, Arrays
 from p2pfl.core.parameters.halves import lent
 from p2pfl.epochs.replication.links import RETRY_S
 from p2pfl.epochs.run import PlannedRun
@@ -72,8 +72,14 @@ class TaskTrainer(Trainer):
         with self.pace.work:
             self._share(steps.update)
         self.pace.end_cycle(steps.update.steps, steps.seconds, steps.idle_s)
-        if self.learner.is_lean:
-            self._local.place_on(self.learner.arrays())
+        self._follow_learner()
+
+    @property
+    def _arrays(self) -> Arrays:
+        return self._local.arrays
+
+    def _place_on(self, arrays: Arrays) -> None:
+        self._local.place_on(arrays)
 
     def _share(self, update: Update) -> None:
         run = self._run

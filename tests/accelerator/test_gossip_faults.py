@@ -16,6 +16,7 @@ import p2pfl
 from p2pfl.build.running import ungrouped
 from p2pfl.core.parameters.arrays import HOST
 from p2pfl.errors import DeviceError, SaveError, TaskError
+from p2pfl.learning.pytorch.learner import TorchLearner
 from p2pfl.learning.pytorch.weights import ModuleWeights
 from p2pfl.sim.threads import wait
 from p2pfl.storage.checkpoint_file import newest
@@ -177,6 +178,34 @@ def test_a_closed_swarm_gives_the_memory_back(loops):
     swarm, during = beside_a_cpu(loops, lambda *_: vectors() - before)
     assert (during >= 4, vectors()) == (True, before)
     assert swarm.status()["age"] > 0
+
+
+@pytest.mark.parametrize("plan", [{}, {"epochs": 12}], ids=["gossip", "by epochs"])
+async def test_a_task_that_needs_the_nodes_memory_gets_it(tmp_path, monkeypatch, caplog, plan):
+    step, is_taken, rows = TorchLearner.step, [False], []
+
+    def watched(self, weights, *arguments):
+        is_taken.append(isinstance(weights, torch.Tensor))
+        return step(self, weights, *arguments)
+
+    def loss(outputs, targets):
+        if not outputs.is_cpu and torch.is_grad_enabled():
+            if is_taken[-1] and sum(is_taken) > 2:
+                raise torch.OutOfMemoryError("out of memory")
+            rows.append(len(outputs))
+        return mse_loss(outputs, targets)
+
+    monkeypatch.setattr(TorchLearner, "step", watched)
+    data = INPUTS.numpy(), TARGETS.numpy()
+    task = SimpleNamespace(model=network, loss=loss, train_data=data, test_data=data, **plan)
+    options = {"members": 1} if plan else {"cycles": 8}
+    options |= {"bind": "127.0.0.1", "mdns": False, "batch_size": 32, "state_dir": tmp_path}
+    train = {"steps_max": 1, "cycle_min_s": 0.01}
+    async with p2pfl.start_node("alone", task=task, train=train, **options) as node:
+        await node.stopped()
+    assert is_taken[:9] == [False] * 2 + [True] * 3 + [False] * 4
+    assert rows[-1] == 32
+    assert caplog.text.count("the steps need its memory") == 1
 
 
 def test_the_nodes_thread_leaves_the_first_gpu_alone(standin):

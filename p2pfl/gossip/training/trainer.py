@@ -8,7 +8,7 @@
        in its next cycle by then.
 
 If a large model lies on an accelerator, the node's vectors move there after the first cycle. They
-return to the host if the device fails them (`core/parameters/arrays.py`).
+return to the host if the device fails them, or the steps need their memory.
 
 Training and evaluation alternate, so the learner is never called concurrently.
 """
@@ -16,6 +16,7 @@ Training and evaluation alternate, so the learner is never called concurrently.
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import sys
 from collections.abc import Awaitable, Callable
@@ -33,12 +34,13 @@ from p2pfl.core.exchange.masses import MassTable
 from p2pfl.core.lateness import Lateness
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Vector, is_finite, read_only, squared
+from p2pfl.core.parameters.arrays import HOST, Arrays
 from p2pfl.core.parameters.halves import lent
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.update.base import Base
 from p2pfl.core.update.rest import Rest
 from p2pfl.core.update.stage import SwarmView
-from p2pfl.errors import LearnerError
+from p2pfl.errors import LearnerError, OutOfMemoryError
 from p2pfl.gossip.exchange.calls import Calls
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.gossip.rules.pace import Pace
@@ -56,6 +58,8 @@ if TYPE_CHECKING:
     from p2pfl.gossip.ports import Scoring
     from p2pfl.gossip.training.aggregator import Aggregator
     from p2pfl.runtime.privacy import Spending
+
+log = logging.getLogger(__name__)
 
 _IDLE_MIN_S, _IDLE_MAX_S = 0.05, 5.0
 _WAKE_S = 0.25
@@ -127,6 +131,7 @@ class Trainer:
     _callers: frozenset[str] = frozenset()
     _base_is_fresh_until: float = -math.inf
     _computed_s: float = 0.0
+    _may_use_device: bool = True
     _aggregator: Aggregator | None = None
     _statistics: StatisticsWatch | None = None
 
@@ -208,6 +213,17 @@ class Trainer:
         except LearnerError as error:
             self._callers = self.calls.end_cycle()
             await self._rollback.recover(error)
+            return
+        except OutOfMemoryError:
+            if self._arrays is HOST:
+                raise
+            log.warning(
+                "the node computes on the CPU and so exchanges less often, since the steps need "
+                "its memory on %s; those of one cycle were dropped",
+                self._arrays.device,
+            )
+            self._callers, self._may_use_device = self.calls.end_cycle(), False
+            self._place_on(HOST)
             return
         self._callers = self.calls.end_cycle()  # those exchanges go on, and carry the update
         if self.pace.take_turn(self.clock(), was_called=bool(self._callers)):
@@ -299,11 +315,24 @@ class Trainer:
         adding = state.apply(delta, update.steps, learning_rate, lineage, rule.factors.share)
         with self.pace.work:  # the learner or a caller may be waiting, so others get few turns
             await drive(islice(adding, 0, None, _CHUNKS_PER_TURN))
-        may_move = self.learner.is_lean and state.robust is None
-        if may_move and (arrays := self.learner.arrays()) is not state.weights.arrays:
-            state.place_on(arrays)
+        if state.robust is None:
+            self._follow_learner()
         if update.movement is not None:
             update.movement.release()
+
+    # --- where the node computes ------------------------------------------------------------------
+
+    @property
+    def _arrays(self) -> Arrays:
+        return self.state.arrays
+
+    def _place_on(self, arrays: Arrays) -> None:
+        self.state.place_on(arrays)
+
+    def _follow_learner(self) -> None:
+        may_move = self.learner.is_lean and self._may_use_device
+        if (arrays := self.learner.arrays() if may_move else HOST) is not self._arrays:
+            self._place_on(arrays)
 
     # --- times without steps ----------------------------------------------------------------------
 

@@ -246,7 +246,10 @@ class Device:
     def _halve(self, rows: int, error: RuntimeError, *, is_training: bool) -> None:
         """Take half as many rows from now on, or raise the error if that cannot help."""
         with self.allocating("a single sample", "give --precision bfloat16, or freeze more layers"):
-            if rows <= 1 or not is_out_of_memory(error):
+            if not is_out_of_memory(error):
+                raise error
+            if rows <= 1:  # the node may now give up its own memory, and then whole batches may fit
+                self._rows_max.pop(is_training, None)
                 raise error
         self._rows_max[is_training] = -(-rows // 2)
 
