@@ -6,7 +6,7 @@ import asyncio
 from typing import NamedTuple
 
 from p2pfl.core.wire.capabilities import COMMON_END, Capability
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, SaveError
 from p2pfl.node.node import Node
 from p2pfl.support.text import one_line
 
@@ -66,7 +66,15 @@ async def save_decision(node: Node) -> None:
     """Write a checkpoint; a node that is too far into its shutdown for that never returns.
 
     So the command is not confirmed, and a node that takes this one's place gets it again.
+
+    Raises:
+        SaveError: the checkpoint is not written. The decision is in force all the same.
     """
     if node.responder.is_leaving:
         await asyncio.Event().wait()
     await node.prepare_export()
+    if failure := node.checkpointer.failure:
+        raise SaveError(
+            f"this is in force for now, but the node cannot save it ({failure}), so a restart may "
+            "undo it; free some space or mend its disk, and repeat the command"
+        )
