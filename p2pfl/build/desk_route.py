@@ -10,7 +10,8 @@ import asyncio
 import json
 import logging
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _QUESTION_BYTES_MAX, _QUESTION_S = 4096, 10.0
+_STALLED_S, _POLL_S = 10.0, 0.1
 _PIECE_BYTES, _PACED_PIECE_BYTES = 1 << 16, 1 << 12
 _GUARDED = (
     "a node in robust mode, in a study or with a roster takes no command from another device; "
@@ -54,6 +56,8 @@ class DeskRoute:
         self._node, self._path, self._questions = node, path, questions
         self._is_guarded = has_roster or questions.is_study or not node.config.shares_decisions
         self._exporting = asyncio.Lock()  # each export holds a copy of the model
+        self._writing: dict[int, tuple[str, float]] = {}
+        """For whom each write waits, and since when; by the `id` of its response."""
 
     def mount(self, app: web.Application, _: Service, listener: Listener) -> None:
         """Add the route to the node's server."""
@@ -65,15 +69,15 @@ class DeskRoute:
             if is_from_browser(request.headers):
                 raise web.HTTPForbidden(text="a browser may give no command\n")
             kind, question = await _read(request)
+            who = self._name_of(caller) or request.remote or caller[:8]
             if kind not in (MODELS, COST_REQUEST) and not self._is_guarded:
-                who = self._name_of(caller) or request.remote
                 asked = one_line(f"{who} asks: {kind.removesuffix('-request')} {question}".strip())
                 log.info("%s", asked)
                 self._node.recorder.notice("desk", asked)
             response = web.StreamResponse()
             with suppress(ConnectionError):
                 await response.prepare(request)
-                await self._respond(response, kind, question)
+                await self._respond(response, kind, question, who)
             return response
 
         app.router.add_post(DESK_PATH, answer)
@@ -83,29 +87,47 @@ class DeskRoute:
         name = describe()["desks"].get(caller) if describe else None
         return f"desk {name} ({caller[:8]})" if name else ""
 
-    async def _respond(self, response: web.StreamResponse, kind: str, question: str) -> None:
+    async def _respond(
+        self, response: web.StreamResponse, kind: str, question: str, who: str
+    ) -> None:
         """A caller that has gone does not cancel a decision, which would then be half done."""
-        turn = self._exporting if kind == EXPORT else asyncio.Lock()
-        async with background(signs=_show_life(response)) as (signs,), turn:
+        async with background(signs=_show_life(response)) as (signs,), AsyncExitStack() as turn:
             try:
-                line, model = await self._reply(kind, question)
+                if kind == EXPORT:
+                    await self._wait_for_export()
+                    await turn.enter_async_context(self._exporting)
+                line, model = await self._reply(kind, question, who)
             except ConfigError as error:
                 line, model = {"refusal": self._without_path(str(error))}, ()
             signs.cancel()
-            await self._send(response, json.dumps(line).encode() + b"\n")
-            for chunk in model:
-                await self._send(response, chunk)
+            for chunk in chain([json.dumps(line).encode() + b"\n"], model):
+                await self._send(response, chunk, who)
 
-    async def _send(self, response: web.StreamResponse, data: bytes) -> None:
+    async def _wait_for_export(self) -> None:
+        """Wait for the export that is under way, or raise `ConfigError` once that stalls."""
+        while self._exporting.locked():
+            for who, since in self._writing.values():
+                if (waited_s := self._node.clock() - since) > _STALLED_S:
+                    raise ConfigError(
+                        f"it sends one model at a time, and {who} has taken nothing of its own "
+                        f"for {waited_s:.0f} s; stop that export, or name another member"
+                    )
+            await asyncio.sleep(_POLL_S)
+
+    async def _send(self, response: web.StreamResponse, data: bytes, who: str) -> None:
         """The bytes count against the node's rate limit and its data plan."""
         traffic = self._node.transport.traffic
         size = _PACED_PIECE_BYTES if traffic.is_paced else _PIECE_BYTES
         for start in range(0, len(data), size):
             await asyncio.sleep(traffic.pause_s())
-            await response.write(piece := data[start : start + size])
+            self._writing[id(response)] = who, self._node.clock()
+            try:
+                await response.write(piece := data[start : start + size])
+            finally:
+                del self._writing[id(response)]
             traffic.bytes_out += len(piece)
 
-    async def _reply(self, kind: str, question: str) -> _Reply:
+    async def _reply(self, kind: str, question: str, who: str) -> _Reply:
         if self._is_guarded:
             raise ConfigError(_GUARDED)
         if kind == EXPORT:
@@ -114,7 +136,7 @@ class DeskRoute:
             return {"answer": self._described(await self._shown())}, ()
         if kind == RESTORE_REQUEST:
             return await self._restore(question), ()
-        return {"answer": await self._questions.answer(kind, question)}, ()
+        return {"answer": await self._questions.answer(kind, question, who)}, ()
 
     async def _restore(self, choice: str) -> Mapping[str, Any]:
         node = self._node

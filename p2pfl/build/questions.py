@@ -24,38 +24,41 @@ class Questions:
         self.is_study = is_study
         self._turns: dict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def answer(self, kind: str, question: str) -> Mapping[str, Any]:
+    async def answer(self, kind: str, question: str, by: str = "") -> Mapping[str, Any]:
         """Carry out a question of one of the `KINDS`.
+
+        Args:
+            by: names the device that asks, unless it is the node's own.
 
         Raises:
             ConfigError: the node refuses it.
         """
         async with self._turns[kind]:
-            return await _ANSWERS[kind](self._node, question, is_study=self.is_study)
+            return await _ANSWERS[kind](self._node, question, is_study=self.is_study, by=by)
 
 
-async def _retire(node: Node, word: str, *, is_study: bool) -> Mapping[str, object]:
+async def _retire(node: Node, word: str, *, is_study: bool, by: str) -> Mapping[str, object]:
     from p2pfl.fleet import member_commands
 
     return await member_commands.retire(node, word, is_study=is_study)
 
 
-async def _restore(node: Node, choice: str, *, is_study: bool) -> Mapping[str, object]:
+async def _restore(node: Node, choice: str, *, is_study: bool, by: str) -> Mapping[str, object]:
     from p2pfl.fleet import restore_command
 
     answer = await restore_command.restore(node, choice, is_study=is_study)
     return answer | {"provenances": [provenance_text.encode(one) for one in answer["provenances"]]}
 
 
-async def _deny(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
+async def _deny(node: Node, question: str, *, is_study: bool, by: str) -> Mapping[str, object]:
     from p2pfl.fleet import member_commands
 
     verb, _, word = question.partition(" ")
     decide = member_commands.deny if verb == "deny" else member_commands.allow
-    return await decide(node, word, is_study=is_study)
+    return await decide(node, word, is_study=is_study, by=by)
 
 
-async def _costs(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
+async def _costs(node: Node, question: str, *, is_study: bool, by: str) -> Mapping[str, object]:
     from p2pfl.fleet import member_commands, restore_command
 
     verb, _, word = question.partition(" ")
@@ -64,7 +67,7 @@ async def _costs(node: Node, question: str, *, is_study: bool) -> Mapping[str, o
     return {"costs": restore_command.foresee(node, is_study=is_study)}
 
 
-async def _rate(node: Node, question: str, *, is_study: bool) -> Mapping[str, object]:
+async def _rate(node: Node, question: str, *, is_study: bool, by: str) -> Mapping[str, object]:
     from p2pfl.fleet.rate_command import set_rate
 
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 import time
@@ -123,6 +124,14 @@ def _is_running(state_dir: Path) -> bool:
 
 
 def _why_not_running(state_dir: Path) -> str:
+    from p2pfl.access.files import desk_files
+    from p2pfl.storage.identity import IDENTITY
+
+    if desk_files() and not os.path.lexists(state_dir / IDENTITY):
+        return (
+            f"{state_dir} is no node of this device, and a desk cannot end a run; type this on a "
+            "member's device"
+        )
     if (result := _final(state_dir)) is not None and not result.shortfall:
         return f"the run of {state_dir} has ended already, with model {result.model_id}"
     return f"no node runs in {state_dir}; give the name or state directory of one that does"

@@ -32,7 +32,7 @@ async def retire(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     return _without(node, absences, member, names.of(member)) | reach
 
 
-async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
+async def deny(node: Node, word: str, *, is_study: bool, by: str = "") -> dict[str, Any]:
     """Shut the member with this name or id out of the swarm, save that, and describe what follows.
 
     Raises:
@@ -51,7 +51,7 @@ async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     behind = [one for one, path in peers.reachability.indirect.items() if path.via == member]
     cut_off = sorted(peers.peer(one).name for one in behind)
     denying = node.decisions.denying
-    denying.decide(member, names.of(member), is_lifted=False)
+    denying.decide(member, names.of(member), is_lifted=False, by=by)
     await save_decision(node)
     await wait_for_peers(denying.spreading.reach)
     if member not in node.member_record.denied():
@@ -61,7 +61,7 @@ async def deny(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
     return _without(node, absences, member, names.of(member)) | reach | {"access": access}
 
 
-async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
+async def allow(node: Node, word: str, *, is_study: bool, by: str = "") -> dict[str, Any]:
     """Let the member with this name or id in again, save that, and describe what follows.
 
     Where no decision travels, it only lifts a denial that this node has from earlier gossip.
@@ -83,7 +83,7 @@ async def allow(node: Node, word: str, *, is_study: bool) -> dict[str, Any]:
         check_right(node, "allow", member)
     was_denied = member in node.member_record.denied()
     denying = node.decisions.denying
-    denying.decide(member, names.of(member), is_lifted=True)
+    denying.decide(member, names.of(member), is_lifted=True, by=by)
     await save_decision(node)
     if spreads:
         await wait_for_peers(denying.spreading.reach)

@@ -180,7 +180,13 @@ def describe(node: Components) -> dict[str, Any]:
     of_score = node.keeper.public_warnings() if node.keeper else {}
     result = node.result()
     absences = node.mode.absences
-    at_risk = absences.at_risk(node.result(sealed=False).provenance) if absences else []
+    unsealed = node.result(sealed=False).provenance
+    at_risk = absences.at_risk(unsealed) if absences else []
+    risk = (
+        "keeps the classes of absent members, but may forget what is special about their data"
+        if unsealed.keeps_absent
+        else "may have forgotten absent members"
+    )
     absent = one_line(list_text(at_risk, 4)) if at_risk else ""
     weighted, shares = weighting.describe(node)
     actual_shares = node.speeds.actual_shares(shares)
@@ -204,7 +210,7 @@ def describe(node: Components) -> dict[str, Any]:
         *(node.decisions.rate.warnings() if absences else ()),
         *weighting.warnings(node),
         *node.speeds.warnings(),
-        *([f"the served model may have forgotten absent members: {absent}"] if absent else ()),
+        *([f"the served model {risk}: {absent}"] if absent else ()),
     ]
     if left_out:
         kept = f"the status has only the first {len(metrics):,} metrics"

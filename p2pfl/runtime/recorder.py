@@ -9,8 +9,8 @@ import logging
 import math
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from p2pfl.core import events
@@ -103,6 +103,7 @@ class Recorder:
         device_error: likewise, or a checkpoint.
         warnings: the latest about the user's rules and codec, by subject.
         last_mixes: the time and the distance of each peer's last exchange; None keeps none.
+        is_locked_out: returns whether the swarm's key is refused to an id.
     """
 
     def __init__(self, journal: Journal, clock: Clock, limit: int) -> None:
@@ -114,6 +115,7 @@ class Recorder:
         self.device_error: DeviceError | None = None
         self.last_mixes: dict[str, tuple[float, float]] | None = None
         self.warnings: dict[str, str] = {}
+        self.is_locked_out: Callable[[str], bool] = lambda _: False
         self._journal = journal
         self._clock = clock
 
@@ -176,7 +178,11 @@ class Recorder:
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:
         """Record membership changes."""
-        for change in changes:
+        for seen in changes:
+            # the failure detector sees only the silence that follows a lock-out
+            is_cut_off = seen.status != "alive" and seen.reason not in ("left", "denied")
+            is_cut_off &= self.is_locked_out(seen.peer)
+            change = replace(seen, reason="it is locked out") if is_cut_off else seen
             log.info("peer %s is %s (%s)", change.peer[:8], change.status, change.reason)
             self._journal.record(change)
 

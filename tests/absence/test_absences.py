@@ -338,6 +338,8 @@ def test_a_member_without_a_class_of_its_own_is_named_once_the_served_model_trai
         await asyncio.sleep(3)
         assert a.node.result().name == "mean"
         assert (kept(a), describe(a.node)["may_have_forgotten"]) == ([], ["c"])
+        assert "keeps the classes" in a.node.result().reason
+        assert "keeps the classes of absent members" in " ".join(describe(a.node)["warnings"])
 
     play(story, owner=np.arange(600) // 200)
 

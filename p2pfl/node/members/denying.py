@@ -103,8 +103,8 @@ class Denying:
         had_news, self._has_news = self._has_news, False
         return had_news
 
-    def decide(self, member: str, name: str, *, is_lifted: bool) -> None:
-        """Deny a member, or lift its denial.
+    def decide(self, member: str, name: str, *, is_lifted: bool, by: str = "") -> None:
+        """Deny a member, or lift its denial; `by` names the device that asks, if it is another.
 
         Raises:
             ConfigError: the table cannot take it; nothing has changed.
@@ -117,8 +117,8 @@ class Denying:
                 "good, or give each node a --deny-list"
             )
         version = next_version(denials, member, self._node.today())
-        own_name = printable(self._node.config.name)[:64]
-        self.spreading.enter(Denial(member, name, version, own_name, is_lifted))
+        by = printable(by or self._node.config.name)[:64]
+        self.spreading.enter(Denial(member, name, version, by, is_lifted))
         if is_in_force(denials.get(member)) == is_lifted:
             raise ConfigError(
                 f"a member has allowed {one_line(name)} with the highest version, so no denial "
