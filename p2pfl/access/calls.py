@@ -40,6 +40,9 @@ _RINGS_PER_S, _CALLERS_KEPT = 4.0, 1024
 _READERS_MAX = 16
 """Rings that are being received at once; each may hold `RING_BYTES_MAX`."""
 
+type Pairing = tuple[Invitation, Ring, str]
+"""What a code brings, and the id of the node that has given it out."""
+
 
 class NoRouteError(PeerError):
     """The node `node` has the key, but takes no ring: it trusts no other member."""
@@ -137,16 +140,14 @@ async def exchange_rings(
     return node, Ring.parse(answer)
 
 
-async def redeem_at(
-    address: str, credentials: Credentials, proxy: ForwardProxy | None
-) -> tuple[Invitation, Ring]:
+async def redeem_at(address: str, credentials: Credentials, proxy: ForwardProxy | None) -> Pairing:
     """Spend the code whose key `credentials` have, at the node that may have given it out.
 
     Raises:
         as `exchange_rings`.
     """
-    _, answer = await _post(address, PAIR_PATH, credentials, b"", lambda _: False, proxy)
-    return parse_pairing(answer)
+    giver, answer = await _post(address, PAIR_PATH, credentials, b"", lambda _: False, proxy)
+    return *parse_pairing(answer), giver
 
 
 def parse_pairing(answer: bytes) -> tuple[Invitation, Ring]:

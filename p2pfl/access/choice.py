@@ -138,11 +138,14 @@ def choose(
     return Choice(access, ring, work, key is None and own is None, is_known, warnings)
 
 
-def settle(config: DeviceConfig, choice: Choice, path: Path, *, is_paired: bool) -> Origin:
+def settle(config: DeviceConfig, choice: Choice, path: Path, giver: str | None) -> Origin:
     """Change this user's ring for a start that has been allowed, and return the node's origin.
 
     A code gives its key to the user's further nodes, unless that takes them out of a swarm with
     other devices unasked. A key that the user has replaced by hand is given to no further node.
+
+    Args:
+        giver: see `Redeemed`; None without a code.
     """
     ring, work = choice.ring, choice.work
     assert ring is not None, "only a keyed node has an origin"
@@ -151,7 +154,7 @@ def settle(config: DeviceConfig, choice: Choice, path: Path, *, is_paired: bool)
         left = files.node_ring(path)
     if users is not None and users.is_related_to(ring):
         is_users = True  # one swarm, whose changes the running node passes on
-    elif is_paired:
+    elif giver is not None:
         is_users = users is None or config.change_protection or _was_alone(users, config, path)
         if is_users:
             files.replace_users_ring(config.swarm, ring, work)
@@ -165,7 +168,16 @@ def settle(config: DeviceConfig, choice: Choice, path: Path, *, is_paired: bool)
         work=work,
         is_users=is_users,
         refusal=_known_refusal(ring, left, config.swarm, path),
+        admitted_by=giver or _known_admitter(ring, left, path),
     )
+
+
+def _known_admitter(ring: Ring, left: Ring | None, path: Path) -> str:
+    """Return the node's own; one that has its key from another node here takes that one's."""
+    if left is not None and left.is_related_to(ring):
+        return files.node_origin(path).admitted_by
+    origins = (one.origin for one in nearby.kept_rings(path) if one.ring.is_related_to(ring))
+    return next((one.admitted_by for one in origins if one and one.admitted_by), "")
 
 
 def _known_refusal(ring: Ring, left: Ring | None, swarm: str, path: Path) -> Refusal | None:

@@ -33,10 +33,16 @@ async def pair(codes: GivenCodes, invitation: Invitation) -> dict[str, Any]:
 
 
 class LockingOut:
-    """One lock-out at a node; without any name, it only changes the key."""
+    """One lock-out at a node; without any name, it only changes the key.
 
-    def __init__(self, node: Node, holder: KeyHolder, spreading: Spreading) -> None:
-        self._node, self._holder, self._spreading = node, holder, spreading
+    Args:
+        keep: the names or ids of members that stay, although they would go with a lost device.
+    """
+
+    def __init__(
+        self, node: Node, holder: KeyHolder, spreading: Spreading, keep: Sequence[str]
+    ) -> None:
+        self._node, self._holder, self._spreading, self._keep = node, holder, spreading, keep
 
     async def foresee(self, words: Sequence[str]) -> dict[str, Any]:
         """Say who would be locked out, and who would get the new key.
@@ -45,7 +51,8 @@ class LockingOut:
             words: names or ids.
 
         Raises:
-            ConfigError: a word fits no member or several, or names this node.
+            ConfigError: a word fits no member or several, or names this node, or one that
+                cannot be kept.
         """
         await self._list_all()
         return self._describe(*self._sort(words))
@@ -105,13 +112,14 @@ class LockingOut:
     def _sort(self, words: Sequence[str]) -> tuple[list[str], list[str]]:
         """Return the ids to lock out, and the other members that get the key."""
         holder, ring = self._holder, self._holder.ring
-        named = {find_member(word, self._names(), state_of=self._state_of) for word in words}
+        names = self._names()
+        named = {find_member(word, names, state_of=self._state_of) for word in words}
+        keep = {find_member(word, names, ring.members, self._state_of): word for word in self._keep}
         if holder.me in named:
             raise ConfigError("a node cannot lock itself out; run the command at another member")
-        # whoever has a device has all of its user's nodes
-        devices = {ring.members.get(one, _UNLISTED).device for one in named}
-        devices -= {"", holder.own.device}
-        lost = named | {node for node, one in ring.members.items() if one.device in devices}
+        # the nodes of this device could read the new key anyway
+        own = {node for node, one in ring.members.items() if one.device == holder.own.device}
+        lost = ring.lost_with(named, own | keep.keys())
         is_full = len(ring.members) >= MEMBERS_MAX or len(ring.locked_out) + len(lost) > MEMBERS_MAX
         if is_full or ring.is_full:
             raise ConfigError(
@@ -120,8 +128,14 @@ class LockingOut:
                 "--change-protection"
             )
         is_excluded = self._node.member_record.is_excluded
-        kept = (one for one in ring.members if one != holder.me and one not in lost)
-        return sorted(lost), [one for one in kept if not is_excluded(one)]
+        others = (one for one in ring.members if one != holder.me and one not in lost)
+        kept = [one for one in others if not is_excluded(one)]
+        if unkept := sorted(keep.keys() - {holder.me, *kept}):
+            raise ConfigError(
+                f"--keep {printable(keep[unkept[0]])} names a member that gets no key, since it is "
+                "locked out, denied, retired or not on the list; leave that option out"
+            )
+        return sorted(lost), kept
 
     def _describe(self, lost: Sequence[str], kept: Sequence[str]) -> dict[str, Any]:
         holder, run = self._holder, self._node.current_run
@@ -133,8 +147,12 @@ class LockingOut:
             for one in lost
             if holder.ring.members.get(one, _UNLISTED).device == holder.own.device
         )
+        admitted = (
+            one for one in lost if holder.ring.members.get(one, _UNLISTED).admitted_by in lost
+        )
         return {
             "locked_out": self._rows(lost),
+            "admitted": self._rows(admitted),
             "members": self._rows(kept),
             "left_out": self._rows(left),
             "unable": self._rows(self._spreading.unable.intersection(kept)),
@@ -148,10 +166,11 @@ class LockingOut:
         return sorted(rows, key=lambda row: (row["name"], row["node"]))
 
     def _state_of(self, member: str) -> str:
-        record = self._node.member_record
+        record, out = self._node.member_record, self._holder.ring.locked_out
         states = {
             "this node": member == self._holder.me,
-            "locked out": member in self._holder.ring.locked_out,
+            "locked-out desk": member in out and out[member].is_desk,
+            "locked out": member in out,
             "desk": self._holder.ring.members.get(member, _UNLISTED).is_desk,
             "denied": self._node.trust.is_banned(member),
             "live": member in record.here,

@@ -23,7 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from p2pfl.access import files
 from p2pfl.access.calls import NoRouteError, exchange_rings
 from p2pfl.access.holder import RefusedError
-from p2pfl.access.ring import RING_BYTES_MAX, Mark, Member, Ring
+from p2pfl.access.ring import RING_BYTES_MAX, Admitter, Mark, Member, Ring
 from p2pfl.core.membership.naming import name_tag
 from p2pfl.core.wire.messages import Status
 from p2pfl.errors import ConfigError, PeerError, PeerForeign, StateError
@@ -63,6 +63,7 @@ class _Stored(BaseModel):
         private_key: in hex; its fingerprint is the desk's id.
         device: the mark that this user's nodes have too, so that a lock-out takes all of them.
         addresses: at which members were last known, for where mDNS does not reach.
+        admitted_by: for its entry of the list; 0.19 stored none.
     """
 
     model_config = ConfigDict(frozen=True, strict=True, hide_input_in_errors=True)
@@ -74,6 +75,7 @@ class _Stored(BaseModel):
     device: Mark
     ring: Ring
     addresses: tuple[str, ...] = ()
+    admitted_by: Admitter = ""
 
 
 class _Answer(NamedTuple):
@@ -177,7 +179,13 @@ class Desk:
         # a key that a merge has made may be replaced without a trace, and then the first one serves
         is_made = ring.secret in ring.made
         for key in ring.all_keys()[: 1 if is_made else 2]:
-            own = Member(name=self.name, device=self._stored.device, has_key=True, is_desk=True)
+            own = Member(
+                name=self.name,
+                device=self._stored.device,
+                has_key=True,
+                is_desk=True,
+                admitted_by=self._stored.admitted_by,
+            )
             made = (key.secret.hex(),) if is_made or key != ring.key else ring.made
             sent = Ring(secret=key.secret.hex(), made=made, members={self.key.node: own})
             try:
@@ -267,10 +275,15 @@ def desks() -> list[Desk]:
     return found
 
 
-async def take_seat(swarm: str, ring: Ring, name: str, addresses: Sequence[str]) -> Desk:
+async def take_seat(
+    swarm: str, ring: Ring, name: str, addresses: Sequence[str], giver: str = ""
+) -> Desk:
     """Make this device a desk under the ring of a code or an invitation, and have members list it.
 
     A desk that this user has at that swarm keeps its id, unless that is locked out.
+
+    Args:
+        giver: the id of the node that has given out the code.
 
     Raises:
         StateError: the desk cannot be stored.
@@ -281,8 +294,9 @@ async def take_seat(swarm: str, ring: Ring, name: str, addresses: Sequence[str])
         device, secret = files.users_mark(swarm, secrets.token_hex(8)), secrets.token_hex(32)
         desk = Desk(_Stored(swarm=swarm, name=name, private_key=secret, device=device, ring=ring))
     known = tuple(dict.fromkeys((*addresses, *desk.addresses)))[:_ADDRESSES_MAX]
+    later = desk.ring if desk.ring.covers(ring) else ring
     try:
-        desk.save(name=name, addresses=known, ring=desk.ring if desk.ring.covers(ring) else ring)
+        desk.save(name=name, addresses=known, ring=later, **{"admitted_by": giver} if giver else {})
     except OSError as error:
         raise StateError(
             f"{desk.file} cannot be written ({error.strerror}); mend that, and repeat the command"

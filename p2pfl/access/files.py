@@ -22,7 +22,7 @@ from pathlib import Path
 from filelock import FileLock
 from pydantic import BaseModel, ConfigDict, ValidationError
 
-from p2pfl.access.ring import RING_BYTES_MAX, Mark, Refusal, Ring
+from p2pfl.access.ring import RING_BYTES_MAX, Admitter, Mark, Refusal, Ring
 from p2pfl.errors import ConfigError, StateError, WireError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 from p2pfl.lan.credentials.keys import SwarmKey
@@ -45,6 +45,7 @@ class Origin(BaseModel):
         work: the digest of what the key was made or given for; empty if the swarm has a name.
         is_users: the key was made or paired here, and so is meant for further nodes too.
         refusal: the last one that a member has given it under its key.
+        admitted_by: for its entry of the list; 0.19 stored none.
     """
 
     model_config = ConfigDict(frozen=True, strict=True)
@@ -53,6 +54,7 @@ class Origin(BaseModel):
     work: Mark = ""
     is_users: bool = False
     refusal: Refusal | None = None
+    admitted_by: Admitter = ""
 
 
 class _NodeFile(BaseModel):

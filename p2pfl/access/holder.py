@@ -86,7 +86,11 @@ class KeyHolder:
 
     def change_key(self, keep: Collection[str], lost: Mapping[str, str]) -> None:
         """Make a key for the members in `keep`, and lock out `lost`, names by id."""
-        out = {node: LockOut(name=name, by=self.me) for node, name in lost.items()}
+        desks = self.ring.desks()
+        out = {
+            node: LockOut(name=name, by=self.me, is_desk=node in desks)
+            for node, name in lost.items()
+        }
         self._take(self.ring.changed(self._new_key(), keep, out))
 
     def replace_key(self, key: SwarmKey) -> None:

@@ -59,7 +59,9 @@ class Keys:
         *,
         is_study: bool,
     ) -> None:
-        own = Member(name=config.name, device=origin.device, has_key=True)
+        own = Member(
+            name=config.name, device=origin.device, has_key=True, admitted_by=origin.admitted_by
+        )
         self.holder = KeyHolder(credentials.node, own, ring)
         self.holder.refusal = origin.refusal
         self.codes = GivenCodes()
@@ -107,6 +109,7 @@ class Keys:
         transport.handover = self
         node.describe_keys = self._describe
         node.member_record.locked_out = lambda: self.holder.ring.locked_out
+        node.recorder.is_locked_out = self.is_locked_out
         if not self.refusal:
             transport.on_foreign = self.spreading.on_foreign
 
@@ -260,12 +263,13 @@ class Keys:
 
     def _describe(self) -> Mapping[str, Any]:
         ring = self.holder.ring
-        awaited = self.spreading.awaited()
+        awaited, out = self.spreading.awaited(), ring.locked_out.items()
         return {
             "tag": ring.key.tag,
             "unconfirmed": {node: ring.members[node].name for node in awaited},
             "desks": ring.desks(),
-            "locked_out": {node: one.name for node, one in ring.locked_out.items()},
+            "locked_out": {node: one.name for node, one in out if not one.is_desk},
+            "locked_out_desks": {node: one.name for node, one in out if one.is_desk},
         }
 
 

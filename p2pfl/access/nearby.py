@@ -17,6 +17,7 @@ from p2pfl.access import files
 from p2pfl.access.files import Origin
 from p2pfl.access.ring import Ring
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.storage.identity import file_name, node_of, swarm_of
 
 
@@ -102,13 +103,16 @@ def _mark_beside(swarm: str, state_dir: Path) -> str:
 
 
 def _stored_mark(state_dir: Path) -> str:
-    """Release 0.18 has stored it only in the node's entry of the list."""
+    """Return the mark in a state directory; release 0.18 had it only in the node's entry.
+
+    One that has run under another id may be a lost device's backup, and so has none. A ring that
+    was copied into a new directory, which has no invitation yet, does bring its mark.
+    """
     with suppress(ConfigError):
-        if mark := files.node_origin(state_dir).device:
-            return mark
-        ring = files.node_ring(state_dir)
+        ring, mark = files.node_ring(state_dir), files.node_origin(state_dir).device
         if ring is not None and (entry := ring.members.get(node_of(state_dir))) is not None:
-            return entry.device
+            return mark or entry.device
+        return "" if os.path.lexists(state_dir / INVITATION_FILE) else mark
     return ""
 
 

@@ -12,16 +12,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from pathlib import Path
 
-from p2pfl.access.calls import redeem_at
+from p2pfl.access.calls import Pairing, redeem_at
 from p2pfl.access.files import node_ring
 from p2pfl.access.holder import RefusedError
 from p2pfl.access.redeemed import Redeemed, once
-from p2pfl.access.ring import Ring
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import ConfigError, PeerError, PeerForeign
 from p2pfl.lan.addresses import StaticPeers
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.machine.worker import background
@@ -52,7 +50,7 @@ def redeem(code: SwarmKey, config: DeviceConfig) -> Redeemed:
     """
     state_dir = Path(config.state_dir) if config.state_dir else None
 
-    def search(caller: NodeKey) -> tuple[Invitation, Ring]:
+    def search(caller: NodeKey) -> Pairing:
         try:
             return _run(_Search(Credentials.member(caller, code), config))
         except ConfigError as error:
@@ -71,7 +69,7 @@ def _way_without_code(state_dir: Path | None) -> str:
     return ""
 
 
-def _run(search: _Search) -> tuple[Invitation, Ring]:
+def _run(search: _Search) -> Pairing:
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -90,11 +88,11 @@ class _Search:
         self._names: dict[str, str] = {}
         """Address -> what to call the node there."""
         self._failures: dict[str, PeerError] = {}
-        self._outcome: tuple[Invitation, Ring] | RefusedError | None = None
+        self._outcome: Pairing | RefusedError | None = None
         self._has_ended = asyncio.Event()
         self._room = asyncio.Semaphore(_CALLS_MAX)
 
-    async def run(self) -> tuple[Invitation, Ring]:
+    async def run(self) -> Pairing:
         if not (self._config.mdns or self._config.peers):
             raise ConfigError(
                 "without mDNS, a code needs --peer HOST:PORT of the node that gave it"
@@ -145,7 +143,7 @@ class _Search:
                 self._failures[address] = error
                 await asyncio.sleep(_AGAIN_S)
 
-    def _end(self, outcome: tuple[Invitation, Ring] | RefusedError) -> None:
+    def _end(self, outcome: Pairing | RefusedError) -> None:
         self._outcome = self._outcome or outcome
         self._has_ended.set()
 

@@ -7,17 +7,19 @@ giver answers that caller again if the first answer was lost.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from filelock import FileLock
+from pydantic import BaseModel, ValidationError
 
 from p2pfl.access import nearby
-from p2pfl.access.calls import parse_pairing
+from p2pfl.access.calls import Pairing, parse_pairing
 from p2pfl.access.files import users_states
-from p2pfl.access.ring import RING_BYTES_MAX, Ring
+from p2pfl.access.ring import RING_BYTES_MAX, Admitter, Ring
 from p2pfl.errors import StateError, WireError
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
@@ -26,25 +28,32 @@ from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 
 
+class _Giver(BaseModel):
+    """Is stored among the fields of the ring; 0.19 stored none."""
+
+    giver: Admitter = ""
+
+
 @dataclass(frozen=True, slots=True)
 class Redeemed:
-    """What the code with the tag `tag` has brought."""
+    """What the code with the tag `tag` has brought, from the node with the id `giver`."""
 
     tag: str
     invitation: Invitation
     ring: Ring
+    giver: str
 
     def keep(self, folder: Path) -> None:
         """Store it in a folder, unless it is there; the disk may refuse that."""
         with suppress(OSError):
             if _read(path := folder / _name(self.tag), self.tag) is None:
-                write_private(path, f"{self.invitation.text}\n{self.ring.encode().decode()}")
+                fields = self.ring.model_dump() | {"giver": self.giver}
+                text = json.dumps(fields, ensure_ascii=False, separators=(",", ":"))
+                write_private(path, f"{self.invitation.text}\n{text}")
             (folder / _caller_name(self.tag)).unlink(missing_ok=True)
 
 
-def once(
-    code: SwarmKey, state_dir: Path | None, redeem: Callable[[NodeKey], tuple[Invitation, Ring]]
-) -> Redeemed:
+def once(code: SwarmKey, state_dir: Path | None, redeem: Callable[[NodeKey], Pairing]) -> Redeemed:
     """Return what a code has brought, and call `redeem` if it has brought nothing yet.
 
     A lock lets several processes of one user start with one code at the same time.
@@ -108,8 +117,10 @@ def _stored_key(path: Path) -> NodeKey | None:
 
 
 def _read(path: Path, tag: str) -> Redeemed | None:
-    with suppress(OSError, WireError):
-        return Redeemed(tag, *parse_pairing(read_bounded(path, 2 * RING_BYTES_MAX)))
+    with suppress(OSError, WireError, ValidationError):
+        data = read_bounded(path, 2 * RING_BYTES_MAX)
+        giver = _Giver.model_validate_json(data.partition(b"\n")[2]).giver
+        return Redeemed(tag, *parse_pairing(data), giver)
     return None
 
 

@@ -22,11 +22,13 @@ from p2pfl.lan.credentials.keys import SwarmKey
 MEMBERS_MAX = 2048
 """Of the listed ids, and also of those that are locked out."""
 KEYS_MAX = 1000
-RING_BYTES_MAX = 1 << 21
+RING_BYTES_MAX = 9 << 18
 
 _Hex = Annotated[str, Field(pattern=r"^[0-9a-f]{32}$")]
 _Name = Annotated[str, Field(max_length=64)]
 Mark = Annotated[str, Field(pattern=r"^([0-9a-f]{16})?$")]
+Admitter = Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")]
+"""The id of the node whose pairing code has brought a device the key; empty if none is known."""
 
 
 class _Stored(BaseModel):
@@ -40,12 +42,14 @@ class Member(_Stored):
         device: is equal for one user's nodes on one machine; empty if it is not known.
         has_key: it is known to hold the current key.
         is_desk: it runs no node, so nobody calls it or waits for it. Release 0.18 drops this.
+        admitted_by: as the member itself states it. Release 0.19 drops this.
     """
 
     name: _Name
     device: Mark = ""
     has_key: bool = False
     is_desk: bool = False
+    admitted_by: Admitter = ""
 
 
 class LockOut(_Stored):
@@ -54,11 +58,13 @@ class LockOut(_Stored):
     Attributes:
         by: the id of the node at which that was decided.
         is_settled: that node was locked out in return, and a user has chosen to go on without both.
+        is_desk: it has run no node. Release 0.19 drops this.
     """
 
     name: _Name
     by: _Hex
     is_settled: bool = False
+    is_desk: bool = False
 
 
 class Refusal(_Stored):
@@ -161,6 +167,28 @@ class Ring(_Stored):
         """Return the names of the listed desks, by id."""
         return {node: one.name for node, one in self.members.items() if one.is_desk}
 
+    def lost_with(self, named: Collection[str], spared: Collection[str]) -> set[str]:
+        """Return the named ids, the others of their devices, and whomever those admitted, in turn.
+
+        Whoever has a device has all of its user's nodes. A `spared` id is not taken unless it is
+        named. It saves those that it has admitted, and its device unless a named id is on that.
+        """
+        lost, marks = {*named}, {node: one.device for node, one in self.members.items()}
+        safe = {marks.get(one, "") for one in spared} - {marks.get(one) for one in named} - {""}
+        while True:
+            devices = {marks.get(one, "") for one in lost} - {""}
+            # those that are listed although their admitter is locked out were kept on purpose
+            admitters = lost - self.locked_out.keys()
+            further = {
+                node
+                for node, one in self.members.items()
+                if one.device in devices or one.admitted_by in admitters
+                if node not in lost and node not in spared and one.device not in safe
+            }
+            if not further:
+                return lost
+            lost |= further
+
     def dispute(self) -> tuple[str, str] | None:
         """Return two ids that have locked each other out, if no user has settled that yet."""
         for node, one in self.locked_out.items():
@@ -216,8 +244,9 @@ class Ring(_Stored):
         made = tuple(dict.fromkeys((*longer, *shorter)))
         if len(made) > KEYS_MAX or len(out) > MEMBERS_MAX:
             raise WireError(f"a key ring has over {KEYS_MAX} keys or {MEMBERS_MAX} lock-outs")
-        desks = self.desks() | (other.desks() if other.covers(self) else {})
-        return _built(secret, made, _as_desks(members, desks), out)
+        members = _completed(members, self.members)
+        members = _completed(members, other.members if other.covers(self) else {})
+        return _built(secret, made, members, out)
 
 
 def _built(
@@ -241,11 +270,15 @@ def _united(
     return united
 
 
-def _as_desks(members: Mapping[str, Member], desks: Collection[str]) -> dict[str, Member]:
-    return {
-        node: one.model_copy(update={"is_desk": True}) if node in desks else one
-        for node, one in members.items()
-    }
+def _completed(members: Mapping[str, Member], known: Mapping[str, Member]) -> dict[str, Member]:
+    """Put back what a node of an earlier release has dropped from the entries that it passed on."""
+    completed = dict(members)
+    for node in members.keys() & known.keys():
+        one, other = members[node], known[node]
+        is_desk, admitter = one.is_desk or other.is_desk, one.admitted_by or other.admitted_by
+        if (is_desk, admitter) != (one.is_desk, one.admitted_by):
+            completed[node] = one.model_copy(update={"is_desk": is_desk, "admitted_by": admitter})
+    return completed
 
 
 def _unconfirmed(members: Mapping[str, Member]) -> dict[str, Member]:

@@ -320,7 +320,8 @@ def _open_state_directory(
         if ready.choice and (ring := ready.choice.ring) and lasting.credentials is not None:
             from p2pfl.access.keeping import Keys
 
-            origin = settle(config, ready.choice, path, is_paired=ready.redeemed is not None)
+            giver = ready.redeemed.giver if ready.redeemed else None
+            origin = settle(config, ready.choice, path, giver)
             is_study = bool(ready.study)
             lasting.keys = Keys(ring, origin, lasting.credentials, config, path, is_study=is_study)
         if ready.redeemed is not None:

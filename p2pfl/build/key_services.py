@@ -11,7 +11,7 @@ from p2pfl.access.strangers import Strangers
 from p2pfl.build.options import state_path, word_for
 from p2pfl.build.role import Job
 from p2pfl.config import DeviceConfig
-from p2pfl.errors import ConfigError
+from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.lan.transport.http import HttpTransport
 from p2pfl.node import Node
@@ -67,8 +67,16 @@ async def _answer(node: Node, keys: Keys | None, text: str) -> Mapping[str, obje
         return await commands.pair(keys.codes, keys.invitation())
     if keys.refusal:
         raise ConfigError(keys.refusal)
-    locking_out = commands.LockingOut(node, keys.holder, keys.spreading)
+    locking_out = commands.LockingOut(node, keys.holder, keys.spreading, question.get("keep", ()))
     if question["verb"] == "foresee":
         return await locking_out.foresee(question["members"])
     keys.check_saved()
-    return await locking_out.carry_out(question["members"], question["shown"])
+    answer = await locking_out.carry_out(question["members"], question["shown"])
+    try:
+        keys.check_saved()
+    except StateError as error:
+        raise StateError(
+            f"the key has changed, but {error}; mend the disk before this node stops, or repeat "
+            "the command at another member"
+        ) from None
+    return answer

@@ -37,16 +37,17 @@ def join_as_desk(
     addresses = [address_of(one) for one in nodes if is_address(one)]
     invitation = read_join(given)
     if isinstance(invitation, Invitation):
-        ring = _ring_of(invitation)
+        ring, giver = _ring_of(invitation), ""
     else:
         search = DeviceConfig.model_construct(
             task="", peers=tuple(addresses), interfaces=tuple(interfaces)
         )
         redeemed = redeem(invitation, search)
-        invitation, ring = redeemed.invitation, redeemed.ring
+        invitation, ring, giver = redeemed.invitation, redeemed.ring, redeemed.giver
     if swarm not in (None, invitation.swarm):
         raise ConfigError(one_line(f"--join is for swarm '{invitation.swarm}'; leave --swarm out"))
-    desk = system.run(take_seat(invitation.swarm, ring, name, [*addresses, *invitation.addresses]))
+    addresses += invitation.addresses
+    desk = system.run(take_seat(invitation.swarm, ring, name, addresses, giver))
     if desk.refusal:
         raise NetworkError(desk.refusal)
     lost = f"; if it is lost, run `p2pfl lock-out {shell.quote(name)}` at a member"

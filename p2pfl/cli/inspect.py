@@ -329,8 +329,13 @@ def _lines(status: Mapping[str, Any]) -> Iterator[str]:
     if status.get("privacy"):
         yield f"privacy    {status['privacy']['text']}"
     yield f"trust      {access}; fault model {status['fault_model']}"
-    if desks := (status.get("keys") or {}).get("desks"):
-        yield f"desks      {list_text([f'{name} ({one[:8]})' for one, name in desks.items()], 12)}"
+    desks = [
+        f"{name} ({one[:8]}{remark})"
+        for kind, remark in (("desks", ""), ("locked_out_desks", ", locked out"))
+        for one, name in (status.get("keys") or {}).get(kind, {}).items()
+    ]
+    if desks:
+        yield f"desks      {list_text(desks, 12)}"
     yield (
         f"model      {status['parameters']:,} weights, structure {status['layout']}, "
         f"age {status['age']}"

@@ -64,32 +64,42 @@ def pair(at: str | None, as_json: bool) -> None:
 Examples:
   p2pfl lock-out laptop
   p2pfl lock-out laptop 3fa91c07 --at anna
+  p2pfl lock-out laptop --keep clara          the laptop has paired clara
   p2pfl lock-out                              only changes the key
 """,
 )
 @click.argument("members", metavar="[MEMBER]...", nargs=-1)
+@click.option(
+    "--keep",
+    metavar="MEMBER",
+    multiple=True,
+    help="A member that stays, although the lost device has admitted it. Repeatable.",
+)
 @at_option
 @json_option
 @quiet_option
-def lock_out(members: tuple[str, ...], at: str | None, as_json: bool, quiet: bool) -> None:
+def lock_out(
+    members: tuple[str, ...], keep: tuple[str, ...], at: str | None, as_json: bool, quiet: bool
+) -> None:
     """Lock a lost device out, by changing the swarm's key while it trains.
 
     MEMBER is its name or id, as `p2pfl status` shows them. All other members get the new key, those
     that are away when they return. What the device has taught stays in the model, and nobody waits
     for it, so a run with --members ends. Old key files, invitations and codes admit no new device.
 
-    On a terminal it first shows who will get the key, and asks. A thief may have added members;
-    name those too.
+    Devices that joined with a code of the lost one are locked out too, and so are those that they
+    have paired. On a terminal it first shows who will get the key, and asks. A thief may have added
+    members with the key itself; name those too.
     """
     state_dir, shown = running_node(at), None
     if sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
-        plan = _ask(state_dir, verb="foresee", members=members)
+        plan = _ask(state_dir, verb="foresee", members=members, keep=keep)
         for line in _plan(plan):
             echo(one_line(line), err=True)
         click.confirm("Change the key?", abort=True, err=True)
         members = tuple(one["node"] for one in plan["locked_out"])
         shown = [one["node"] for one in plan["members"]]
-    answer = _change_key(state_dir, members, shown)
+    answer = _change_key(state_dir, members, keep, shown)
     if as_json:
         echo(json.dumps(answer))
         return
@@ -103,14 +113,16 @@ def _ask(state_dir: Path, **question: object) -> dict[str, Any]:
     return Local(state_dir).ask(KEYS_REQUEST, json.dumps(question))
 
 
-def _change_key(state_dir: Path, members: Sequence[str], shown: list[str] | None) -> dict[str, Any]:
+def _change_key(
+    state_dir: Path, members: Sequence[str], keep: Sequence[str], shown: list[str] | None
+) -> dict[str, Any]:
     """Ask for the lock-out. If no answer comes, the node's saved ring shows whether it was done."""
     from p2pfl.access.files import node_ring
     from p2pfl.cli.resolve import is_running, path_text
 
     before = node_ring(state_dir)
     try:
-        return _ask(state_dir, verb="lock-out", members=members, shown=shown)
+        return _ask(state_dir, verb="lock-out", members=members, keep=keep, shown=shown)
     except StateError:
         now = node_ring(state_dir)
         if before is None or now is None or now.key == before.key:
@@ -136,6 +148,8 @@ def _names(rows: Sequence[Mapping[str, str]]) -> str:
 def _plan(plan: Mapping[str, Any]) -> Iterator[str]:
     if plan["locked_out"]:
         yield f"to be locked out: {_names(plan['locked_out'])}"
+    if admitted := plan.get("admitted"):
+        yield f"a lost device has admitted {_names(admitted)}; `--keep NAME` keeps one of yours"
     if plan["locked_out"] and plan["run_members"]:
         yield _end_of_run(plan)
     yield "the new key goes to:" if plan["members"] else "no other member gets the new key"
@@ -147,8 +161,8 @@ def _plan(plan: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
+    has_taught = any(not one["state"].endswith("desk") for one in answer["locked_out"])
     if lost := answer["locked_out"]:
-        has_taught = any(one["state"] != "desk" for one in lost)
         yield f"locked out: {_names(lost)}{'; what it has taught stays in the model' * has_taught}"
     yield f"the swarm has the new key {answer['tag']}"
     if answer["confirmed"]:
@@ -161,7 +175,7 @@ def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
     )
     if answer["locked_out"] and answer["run_members"]:
         yield _end_of_run(answer)
-    elif answer["locked_out"]:
+    elif has_taught:
         yield "nobody waits for it; its classes are kept for a week, or until `p2pfl retire`"
 
 
@@ -170,6 +184,11 @@ def _end_of_run(answer: Mapping[str, Any]) -> str:
 
 
 def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:
+    if admitted := answer.get("admitted"):
+        yield (
+            f"a lost device had admitted {_names(admitted)}; to bring back one that is yours, pair "
+            "it again, and for a node first delete identity.json in its state directory"
+        )
     unable = {one["node"] for one in answer["unable"]}
     if pending := [one for one in answer["unconfirmed"] if one["node"] not in unable]:
         yield (

@@ -74,8 +74,8 @@ class Devices(AsyncExitStack):
         request = self.paths[name] / KEYS_REQUEST
         return await asyncio.to_thread(answer_of, request, json.dumps(question), "")
 
-    async def lock_out(self, at, *members, shown=None):
-        return await self.ask(at, verb="lock-out", members=members, shown=shown)
+    async def lock_out(self, at, *members, shown=None, keep=()):
+        return await self.ask(at, verb="lock-out", members=members, shown=shown, keep=keep)
 
     async def code(self, at):
         return (await self.ask(at, verb="pair"))["code"]

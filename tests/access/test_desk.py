@@ -11,6 +11,7 @@ from unittest.mock import patch
 import aiohttp
 import numpy as np
 import pytest
+from aiohttp import web
 
 import p2pfl
 from p2pfl.access.desk import desks, take_seat
@@ -18,7 +19,7 @@ from p2pfl.access.ring import Ring
 from p2pfl.cli import resolve, watch
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.certificates import Credentials
-from p2pfl.lan.transport.desk_request import DESK_PATH
+from p2pfl.lan.transport.desk_request import DESK_PATH, EXPORT, ask_member
 from tests.access.devices import KEY, come_true, names
 from tests.cli.commands import output, refusal, written
 
@@ -106,6 +107,8 @@ async def test_after_one_code_it_watches_exports_restores_and_sets_the_rate(devi
     assert "attic/boris" in await refused("models", "attic/boris")
     assert anna.status()["generation"] == 2
     assert "anna (" in await typed("deny", "anna")  # which anna itself would refuse
+    assert boris.node.member_record.denials[anna.id].by.startswith("desk office")
+    assert "a desk cannot end a run" in await refused("finish", "anna")
     assert "on a member's device" in await refused("lock-out", "anna")
 
 
@@ -138,6 +141,39 @@ async def test_a_lock_out_shuts_a_lost_desk_out_and_a_good_one_follows(devices):
         assert "2 training" in await seat(devices, "boris", name)
         with at(name):
             assert [one.key.node == office.key.node for one in desks()] == [name == "office"]
+
+
+async def test_a_desk_goes_with_the_device_that_paired_it_and_is_never_shown_as_a_node(devices):
+    await devices.meet("anna", "laptop", apart=True)
+    await seat(devices, "laptop")
+    await come_true(lambda: devices.ring("anna").desks())
+    answer = await devices.lock_out("anna", "laptop")
+    assert names(answer["locked_out"]) == ["laptop", "office"]
+    shown = await typed("status", devices.paths["anna"], home="anna")
+    (line,) = (one for one in shown.splitlines() if "office" in one)
+    assert line.startswith("desks") and "locked out" in line
+    assert "classes" not in await typed("lock-out", "office", "--at", devices.paths["anna"])
+
+
+async def test_an_export_behind_a_stalled_one_says_so(devices, monkeypatch):
+    async def write(response, data, write=web.StreamResponse.write):
+        if data.startswith(b'{"answer"') and not has_stalled.is_set():
+            has_stalled.set()
+            await goes_on.wait()
+        await write(response, data)
+
+    has_stalled, goes_on = asyncio.Event(), asyncio.Event()
+    anna, credentials = await devices.start("anna"), Credentials.observer(KEY)
+    monkeypatch.setattr(web.StreamResponse, "write", write)
+    monkeypatch.setattr("p2pfl.build.desk_route._STALLED_S", 0.0)
+    async with asyncio.TaskGroup() as tasks:
+        first = tasks.create_task(ask_member(anna.address, credentials, EXPORT, ""))
+        await has_stalled.wait()
+        with pytest.raises(ConfigError, match=r"one model at a time, and 127\.0\.0\.1 has taken"):
+            await ask_member(anna.address, credentials, EXPORT, "")
+        goes_on.set()
+    assert first.result()["model"]
+    assert (await ask_member(anna.address, credentials, EXPORT, ""))["model"]
 
 
 async def test_a_desk_carries_no_change_of_a_thief_to_a_member(devices):

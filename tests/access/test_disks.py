@@ -86,6 +86,24 @@ async def test_a_copy_of_the_ring_brings_key_and_mark_to_another_volume(devices)
     assert files.node_origin(new) == files.node_origin(devices.paths["anna"])
 
 
+async def test_a_backup_under_a_new_id_is_another_device(devices):
+    await devices.meet("anna", "boris", apart=True)
+    await devices.nodes["boris"].stop()
+    shutil.copytree(devices.paths["boris"], new := devices.folder / "new" / "volume" / "second")
+    (new / "identity.json").unlink()
+    second = await devices.start("second", "anna", on="new")
+    await come_true(lambda: second.id in devices.ring("anna").members)
+    answer = await devices.lock_out("anna", "boris")
+    assert (names(answer["locked_out"]), names(answer["members"])) == (["boris"], ["second"])
+
+
+async def test_a_further_node_of_a_paired_device_knows_who_has_admitted_that(devices):
+    anna = await devices.start("anna")
+    await key_after(devices, "till", "anna", on="till", join=await devices.code("anna"))
+    further = await devices.start("further", on="till", key=None)
+    assert devices.ring("further").members[further.id].admitted_by == anna.id
+
+
 async def test_without_a_home_a_further_node_takes_a_made_key_unless_one_was_replaced(
     devices, home
 ):

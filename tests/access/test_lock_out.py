@@ -141,6 +141,25 @@ async def test_all_nodes_of_the_lost_device_go_and_only_the_approved_get_the_key
     assert names(answer["left_out"]) == ["boris"] and len(devices.ring("anna").members) == 1
 
 
+async def test_whom_the_lost_device_has_paired_goes_too_unless_it_is_kept(devices):
+    await devices.meet("anna", "laptop", apart=True)
+    for name in "clara", "thief":
+        await devices.start(name, "laptop", on=name, join=await devices.code("laptop"))
+    await devices.nodes["thief"].stop()
+    await devices.start("thief", "anna", on="thief", key=None)  # without its code
+    await come_true(lambda: len(devices.ring("anna").members) == 4)
+    plan = await devices.ask("anna", verb="foresee", members=["laptop"])
+    assert names(plan["admitted"]) == ["clara", "thief"] and not plan["members"]
+    with pytest.raises(ConfigError, match="--keep laptop names a member that gets no key"):
+        await devices.lock_out("anna", "laptop", keep=["laptop"])
+    words = ["laptop", "--keep", "clara", "--at", str(devices.paths["anna"])]
+    done = await asyncio.to_thread(CliRunner().invoke, pair.lock_out, words)
+    assert done.exit_code == 0 and "a lost device had admitted thief" in done.stderr
+    again = await devices.lock_out("anna", "laptop")
+    assert names(again["members"]) == ["clara"]
+    assert {one.name for one in devices.ring("anna").locked_out.values()} == {"laptop", "thief"}
+
+
 async def test_a_name_must_fit_one_other_member(devices):
     await devices.meet("anna", "boris")
     with pytest.raises(ConfigError, match="knows no member 'laptop'"):
@@ -170,6 +189,17 @@ async def test_a_full_disk_refuses_the_command_and_changes_nothing(devices, monk
     with pytest.raises(ConfigError, match="No space left"):
         await devices.lock_out("anna")
     assert devices.ring("anna").key == KEY
+
+
+async def test_a_key_that_the_disk_refuses_is_not_confirmed(devices, monkeypatch):
+    def refuse_new(path, ring, origin):
+        if ring.key != KEY:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    await devices.start("anna")
+    monkeypatch.setattr(files, "save_node_ring", refuse_new)
+    with pytest.raises(ConfigError, match=r"the key has changed, but .*No space left"):
+        await devices.lock_out("anna")
 
 
 async def test_a_node_that_hears_of_two_that_lock_each_other_out_stops(devices):

@@ -59,6 +59,54 @@ def test_a_sleeper_gets_the_key_after_several_changes_and_the_lost_device_never(
     assert call(clara, anna) and anna.ring.unconfirmed() == []
 
 
+def admitting(**members):
+    """Return a ring of these names, each with a digit for its device, and who has admitted it."""
+    return Ring.of(KEY).with_members(
+        {
+            id_of(name): Member(name=name, device=digit * 16, admitted_by=by and id_of(by))
+            for name, (digit, by) in members.items()
+        }
+    )
+
+
+@pytest.mark.parametrize(
+    ("named", "spared", "lost"),
+    [
+        ("laptop", "", "laptop trial office beside phone"),
+        ("trial", "", "laptop trial office beside phone"),
+        ("office", "", "office beside phone"),
+        ("laptop", "office", "laptop trial"),
+        ("laptop", "phone", "laptop trial office beside"),
+        ("laptop", "trial", "laptop office beside phone"),
+        ("laptop phone", "office", "laptop trial phone"),
+        ("anna", "laptop", "anna boris"),
+        ("", "", ""),
+    ],
+)
+def test_a_device_takes_its_nodes_along_and_whomever_they_admitted(named, spared, lost):
+    ring = admitting(
+        anna=("a", ""),
+        boris=("b", "anna"),
+        laptop=("c", "anna"),
+        trial=("c", ""),
+        office=("d", "laptop"),
+        beside=("d", ""),
+        phone=("e", "beside"),
+        unmarked=("", ""),
+    )
+    named, spared, lost = ({*map(id_of, words.split())} for words in (named, spared, lost))
+    assert ring.lost_with(named, spared) == lost
+
+
+def test_who_admitted_whom_outlasts_a_key_that_0_19_has_made():
+    ring = admitting(laptop=("c", ""), office=("d", "laptop"))
+    dropped = admitting(laptop=("c", ""), office=("d", ""))
+    later = dropped.changed(SwarmKey.new(), dropped.members, {})
+    for ours, theirs in (ring, later), (ring, dropped), (dropped, ring):
+        merged = ours.merged(theirs, id_of("laptop"), SwarmKey.new)
+        assert merged.lost_with({id_of("laptop")}, ()) == ring.members.keys()
+
+
 def test_a_member_that_the_thief_adds_at_a_sleeper_gets_no_key():
     anna, clara, laptop = swarm("anna", "clara", "laptop")
     lock_out(anna, laptop)
@@ -117,10 +165,11 @@ def test_no_third_member_changes_what_is_known_of_a_device():
 def test_the_largest_ring_can_be_read_and_a_larger_one_is_refused():
     ids = [f"{number:032x}" for number in range(2 * MEMBERS_MAX)]
     name = "\0" * 64  # JSON takes six bytes for each
+    member = Member(name=name, device="0" * 16, admitted_by=ids[0])
     ring = Ring(
         secret=ids[0],
         made=tuple(ids[:KEYS_MAX]),
-        members=dict.fromkeys(ids[:MEMBERS_MAX], Member(name=name, device="0" * 16)),
+        members=dict.fromkeys(ids[:MEMBERS_MAX], member),
         locked_out=dict.fromkeys(ids[MEMBERS_MAX:], LockOut(name=name, by=ids[0])),
     )
     assert len(ring.encode()) <= RING_BYTES_MAX and Ring.parse(ring.encode()) == ring

@@ -55,6 +55,7 @@ async def test_a_node_goes_on_with_the_ring_and_leaves_one_of_a_later_format_as_
         "tag": TAGS[0],
         "unconfirmed": {"b" * 32: "Küche"},
         "desks": {},
+        "locked_out_desks": {},
         "locked_out": {"c" * 32: "laptop", "d" * 32: "phone"},
     }
     for state_dir, stored in ("node", Path("node", RING_FILE)), ("further", users):

@@ -5,7 +5,8 @@ At any time:
 - a node that knows of a lock-out gives that id no packet and no ring;
 - a key gets only to the devices that its command has listed, and to those that a holder of it has
   paired or invited since; so none gets to a member that a thief adds under an earlier key;
-- of the members that its node surely knows, a command lists all but those of the lost device;
+- of the members that its node surely knows, a command lists all but those of the lost device and of
+  the devices that it has paired, in turn; it keeps those that it is told to, and takes no others;
 - no restart goes back on a key that the node has used, and neither does a new state directory;
 - a node withholds its packets only if a change has not listed it;
 - a member counts as confirmed only if it has had the key;
@@ -61,6 +62,8 @@ class KeyChecks:
         """By id, those of whose lock-out it knows."""
         self._had = defaultdict(set)
         self._acquainted = defaultdict(set)
+        self._givers = defaultdict(set)
+        """By home, the ids whose codes it has redeemed."""
         self._rings, self._used = {}, {}
 
     def _changes_in(self, ring):
@@ -72,8 +75,9 @@ class KeyChecks:
 
     # --- what happens ----------------------------------------------------------------------------
 
-    def on_admission(self, home, ring):
-        """The operator has given a device a code or an invitation, from a node with this ring."""
+    def on_admission(self, home, ring, giver=""):
+        """A device has got an invitation, or the code of `giver`, from a node with this ring."""
+        self._givers[home].add(giver)
         self._due[home] |= self._changes_in(ring)
 
     def on_start(self, end, *, is_new):
@@ -125,7 +129,21 @@ class KeyChecks:
         for node in self._acquainted[by].intersection(kept):
             if self._home[node] in homes:
                 self._fail(f"d{place} lists {node[:8]}, a node of the lost device")
+        self._check_admitted(end, change)
         return change
+
+    def _check_admitted(self, end, change):
+        place, named, keep = end.host.place, end.question["members"], end.question["keep"]
+        homes = {self._home[one] for one in change.lost if one in named}
+        spared = {end.home} | {self._home[one] for one in keep}
+        for node in change.lost.difference(named):
+            home = self._home[node]
+            if node in keep or not (home in homes or self._givers[home] & change.lost):
+                self._fail(f"d{place} locks out {node[:8]}, which no lost device has admitted")
+        for node in self._acquainted[change.by] & change.kept:
+            givers = self._givers[home := self._home[node]]
+            if givers and givers <= change.lost - self._barred[change.by] and home not in spared:
+                self._fail(f"d{place} lists {node[:8]}, which the lost device has admitted")
 
     def look_at(self, end):
         """Check a living process's ring, if that has changed."""

@@ -192,7 +192,7 @@ class KeyedFleet(Fleet):
         else:
             self.key_checks.first = self.key_checks.first or ring.secret
             end.credentials = Credentials(host.disk.node, ring.key)
-            origin = settle(config, choice, end.path, is_paired=bool(paired))
+            origin = settle(config, choice, end.path, paired and paired.giver)
             end.keys = Keys(ring, origin, end.credentials, config, end.path, is_study=False)
             if paired:
                 paired.keep(end.path)
@@ -264,7 +264,7 @@ class KeyedFleet(Fleet):
                 found = await self._tasks.create_task(redeeming(end), context=end.context())
         if found is None or end.is_dead:
             return None
-        self.key_checks.on_admission(end.home, found.ring)
+        self.key_checks.on_admission(end.home, found.ring, at.credentials.node)
         return Command(home, Access(found.invitation.key), code)
 
     async def pair_again(self):
@@ -382,9 +382,17 @@ class KeyedFleet(Fleet):
     async def _change_at(self, end, named):
         ids, patience_s = [one.disk.node for one in named], pick(self.rng, _PATIENCES_S)
         whom = ", ".join(f"d{one.place}" for one in named) or "nobody"
-        self._tell(f"d{end.host.place} is told to lock out {whom}")
+        keep = self._admitted_by(ids, end) if len(self.story) % 2 else []
+        self._tell(f"d{end.host.place} is told to lock out {whom}{', with --keep' * bool(keep)}")
         async with self._perhaps_a_mishap([end, pick(self.rng, self._ends(Presence.UP) or [end])]):
-            await self._ask(end, patience_s, verb="lock-out", members=ids, shown=None)
+            await self._ask(end, patience_s, verb="lock-out", members=ids, keep=keep, shown=None)
+
+    def _admitted_by(self, ids, end):
+        """Return the members that these ids have paired, as a node's list has them."""
+        if (node := end.host.node) is None:
+            return []
+        admitted = (one for one, its in end.ring.members.items() if its.admitted_by in ids)
+        return [one for one in admitted if not node.member_record.is_excluded(one)]
 
     def _losable(self, at):
         hosts = [host for host in self._commands if host is not at.host]
