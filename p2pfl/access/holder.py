@@ -47,7 +47,13 @@ class KeyHolder:
         return self.refusal is not None and self.refusal.holds_for(self.me, self.ring.key)
 
     def check(self, node: str, key: SwarmKey) -> None:
-        """Raise `RefusedError` unless an id that has shown a key may have the ring."""
+        """Raise `RefusedError` unless an id that has shown a key may have the ring.
+
+        A member whose key a merge has replaced during its call is not refused, since it would stop
+        mixing. It gets a `WireError`, and calls again.
+        """
+        if node in self.ring.members and not self.ring.knows(key):
+            raise WireError("the key of this call is no longer known")
         if not self.ring.admits(node, key):
             raise RefusedError("locked out" if node in self.ring.locked_out else "unlisted")
 

@@ -30,10 +30,11 @@ def check(seed):
     return result
 
 
-@pytest.mark.parametrize("seed", [68, 37, *slow_cases(44, 82, 1021, 3058, 3141)])
+@pytest.mark.parametrize("seed", [68, 37, *slow_cases(8, 44, 82, 1021, 3058, 3141)])
 def test_no_lost_device_gets_a_key_and_all_others_end_under_one(seed):
     """Seeds 68 and 82 have found the last two faults of `PLANTED` in the product.
 
+    In 8, a member was refused since a second merge had replaced the key of its call.
     In 1021, a site behind a NAT took a key in a routine call, and then never confirmed it.
     In 3058, two members lock each other out. In 3141, a relay kept a denied site's spec.
     """
