@@ -183,6 +183,11 @@ class GossipConfig(WithAuto):
     exchange_timeout_s: Positive = Field(
         10.0, description="longest wait for a reply, transfer time excluded"
     )
+    on_device: bool = Field(
+        True,
+        description="compute on the accelerator that a large model trains on; false keeps the "
+        "node's own arithmetic and memory on the CPU",
+    )
 
     @model_validator(mode="after")
     def _bounded(self) -> GossipConfig:

@@ -227,12 +227,12 @@ def network():
     return nn.Sequential(*layers, nn.Linear(200, 4))
 
 
-def script(place, rows, steps=30, after_step=lambda *_: None):
+def script(place, rows, steps=30, after_step=lambda *_: None, **options):
     """Return where the node has computed in each step, and the result's loss on all rows."""
     model = network().to(place)
     optimizer, places = torch.optim.SGD(model.parameters(), 0.1), []
     inputs, targets = INPUTS[rows].to(place), TARGETS[rows].to(place)
-    with join(model, optimizer) as swarm:
+    with join(model, optimizer, **options) as swarm:
         meet(swarm)
         for step in range(steps):
             optimizer.zero_grad()
@@ -256,6 +256,23 @@ def test_a_loop_on_the_device_learns_with_one_on_a_cpu_what_neither_learns_alone
     assert set(places[3:]) == {NAME}
     assert max(loss, other_loss) < 0.1
     assert "gossip computes on the CPU" not in caplog.text
+
+
+def test_a_setting_keeps_a_loops_gossip_on_the_host(loops, caplog):
+    (places, loss), _ = pair(loops, NAME, gossip={"on_device": False})
+    assert set(places) == {"cpu"}
+    assert loss < 0.1
+    assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
+
+
+async def test_a_setting_keeps_a_tasks_gossip_on_the_host(tmp_path):
+    data = INPUTS.numpy(), TARGETS.numpy()
+    task = SimpleNamespace(model=network, loss=mse_loss, train_data=data, test_data=data)
+    options = {"bind": "127.0.0.1", "mdns": False, "state_dir": tmp_path, "cycles": 3}
+    async with p2pfl.start_node("a", task=task, gossip={"on_device": False}, **options) as node:
+        await node.stopped()
+    assert NAME in node.node.learner.summary
+    assert node.node.state.arrays is HOST
 
 
 @pytest.mark.parametrize(

@@ -140,6 +140,7 @@ NODE_UNTRIED = {
     "study": "a digest that `p2pfl join` sets",
     "train.share_schedule": "waits for a learning rate that falls",
     "train.guard": "waits for a diverging step in a run by epochs",
+    "gossip.on_device": "waits for a large model on an accelerator",
     "checkpoint_share": "waits for a slow disk",
     "train.backoff_max_s": "waits for training that is non-finite many times in a row",
     "limits.header_bytes": "waits for documents of several kilobytes",

@@ -315,7 +315,7 @@ class Trainer:
         adding = state.apply(delta, update.steps, learning_rate, lineage, rule.factors.share)
         with self.pace.work:  # the learner or a caller may be waiting, so others get few turns
             await drive(islice(adding, 0, None, _CHUNKS_PER_TURN))
-        if state.robust is None:
+        if state.may_use_device:
             self._follow_learner()
         if update.movement is not None:
             update.movement.release()

@@ -143,7 +143,7 @@ class WorkingCopy:
         if not self._shares_base or self._start.arrays is not HOST or self._weights.is_viewable:
             return
         placement = cast("ModuleWeights", self._weights).placement
-        if mixed.robust is not None or not placement.may_use_device:
+        if not (mixed.may_use_device and placement.may_use_device):
             own = Base()
             own.weights = self._start.weights.copy()
             self._start, self._shares_base = own, False

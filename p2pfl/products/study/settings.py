@@ -38,7 +38,7 @@ _OWN = (
     *("seed", "threads", "device", "precision", "nice", "step_s", "gossip.codec"),
     *("throttle", "limits", "membership", "status", "stop.wait_minutes", "stop.run_number"),
     *("privacy.directory", "privacy.data", "privacy.records", "privacy.hours"),
-    *("stop.next_run", "table"),
+    *("stop.next_run", "table", "gossip.on_device"),
 )
 """The keys and tables of keys that are a site's own, but for those below."""
 _OF_THE_STUDY = tuple(

@@ -104,6 +104,7 @@ class Replica:
         distances: distance statistics, kept in every mode.
         filter: judges received models, by the fault model.
         robust: that filter in robust mode; None under the crash fault model.
+        may_use_device: whether the settings let its vectors leave the host.
     """
 
     def __init__(
@@ -137,6 +138,7 @@ class Replica:
         self.snapshots = Snapshots(rng)
         self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.robust = None if robust is None else ByzantineFilter(robust, self.distances)
+        self.may_use_device = config.on_device and robust is None
         self.filter: ModelFilter = self.robust or CrashFilter(self.distances, weights.size)
         if self.filter.has_scale:
             self.distances.record_norm(math.sqrt(squared(weights)))
