@@ -57,6 +57,7 @@ def choose_mode(node: Node, inputs: ModeInputs) -> Mode:
 
 
 def _gossip(node: Node, inputs: ModeInputs, keeper: Keeper, model: Checkpoint | None) -> Mode:
+    keeper.compare_with_peers(inputs.serial, inputs.saved.provenance)
     keeper.shared = shared = SharedModel(node, keeper, inputs.saved, model)
     gossip = GossipMode(node, inputs, Absences(node, shared, inputs.spawn))
     _as_host(node, inputs, gossip)

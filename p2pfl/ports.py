@@ -27,6 +27,7 @@ from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.parameters.arrays import HOST, Arrays
 from p2pfl.core.parameters.settings import Settings
+from p2pfl.core.results.blocks import Blocks
 from p2pfl.core.results.experiment import Experiment, Split
 from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.provenance import LATEST, UNKNOWN, Provenance
@@ -89,6 +90,9 @@ class Evaluation:
         has_all_classes: the test data hold every class in a fair share.
         narrow_accuracy: if the model could answer only with classes that the test data have; None
             if it has no others, or that is not known.
+        classes: among which the model chooses; 0 if that is not known.
+        monitor: the name of the figure that decides in place of the loss, and "max" or "min".
+        blocks, accuracy_blocks: the deciding figure and the accuracy on parts of the rows.
     """
 
     loss: float
@@ -99,6 +103,21 @@ class Evaluation:
     chance: float | None = None
     has_all_classes: bool = False
     narrow_accuracy: float | None = None
+    classes: int = 0
+    monitor: tuple[str, str] | None = None
+    blocks: Blocks = field(default=(), compare=False, repr=False)
+    accuracy_blocks: Blocks = field(default=(), compare=False, repr=False)
+
+    def figure(self, name: str) -> float:
+        """Return the loss, the accuracy or a metric; NaN if there is none of this name."""
+        value = {**self.metrics, "loss": self.loss, "accuracy": self.accuracy}.get(name)
+        return math.nan if value is None else value
+
+    @property
+    def merit(self) -> float:
+        """The figure that decides, with the sign by which more is better."""
+        name, mode = self.monitor or ("loss", "min")
+        return self.figure(name) if mode == "max" else -self.figure(name)
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,6 +389,10 @@ class Learner(Protocol):
     def evaluate_kept(self, weights: Vector, state: State) -> Evaluation:
         """Evaluate an earlier model with the private values in its `state`, and change none."""
         return self.evaluate(weights)
+
+    def sample_training(self) -> Callable[[Vector], Evaluation] | None:
+        """Return what evaluates weights on some of the present training rows; None if it cannot."""
+        return None
 
     def state(self) -> State:
         """What a checkpoint keeps besides the weights; may be called while a step runs."""

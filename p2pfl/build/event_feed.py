@@ -80,7 +80,7 @@ class EventFeed:
         self._readers: WeakSet[EventStream] = WeakSet()
         self._peers: dict[str, Peer] = {}
         self._end: Stopped | None = None
-        self._model = node.result(sealed=False, private=True).name
+        self._model = node.result(sealed=False).name
         self._at_risk: tuple[str, ...] = ()
         self.follow(node)
 
@@ -139,7 +139,7 @@ class EventFeed:
         for new in sorted(present - self._peers.keys()):
             self._peers[new] = self._peer(new)
             self._publish(PeerJoined(self._peers[new]))
-        result = node.result(sealed=False, private=True)
+        result = node.result(sealed=False)
         if result.name != self._model:
             self._model = result.name
             self._publish(ModelChanged(result.name, result.reason))

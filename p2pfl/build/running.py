@@ -104,7 +104,7 @@ class RunningNode:
         from p2pfl.build.serving import describe_served
 
         node, has_stopped = self.node, self._task.done()
-        served = describe_served(node.result(sealed=has_stopped, private=True))
+        served = describe_served(node.result(sealed=has_stopped))
         status = describe(node) | {"served": served, "error": node.recorder.blocking_failure}
         status["refused_reload"] = node.progress.refused_reload or None
         if not node.config.privacy.is_on:  # peers may not be told, but the program is

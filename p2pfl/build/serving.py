@@ -104,7 +104,7 @@ class Serving:
 
     def result(self, has_stopped: bool) -> Result:
         """Say which model the node chooses for its program."""
-        return self.node.result(sealed=has_stopped, private=True)
+        return self.node.result(sealed=has_stopped)
 
     def served(self, has_stopped: bool) -> tuple[str, Checkpoint]:
         """Return the model that the node chooses, with its name; it is no copy."""

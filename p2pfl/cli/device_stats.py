@@ -27,7 +27,6 @@ _VERDICTS = {
     "better": "{} is better than {}",
     "worse": "{} is worse than {}",
     "no better": "{} is no better than {}",
-    "mixed": "{} is better than {} by one figure, and worse by the other",
     "unclear": "the test samples cannot tell {} from {}",
     "too few rows": "the test samples are too few to tell {} from {}",
 }

@@ -288,7 +288,8 @@ def _trained_on_without(provenance: Provenance, latest: Provenance | None) -> li
 
 def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:
     """Say what the user should know about a chosen model and its alternatives."""
-    from p2pfl.core.results.provenance import TOLERANCE, gain
+    from p2pfl.core.results.score import figure_of
+    from p2pfl.models.score_watch import least_fall
     from p2pfl.storage.kept_models import is_picked_privately, list_models
 
     if is_picked_privately(found):
@@ -323,6 +324,8 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
             f"the latest has {count_text(latest.steps_apart, 'more step')}, but without some of "
             f"them, and may have forgotten what they knew; --model {latest.present} takes it"
         )
-    if listing.best is not None and (gain(listing.best.provenance, chosen) or 0.0) > 2 * TOLERANCE:
-        notes.append(f"--model best has {listing.best.provenance.score} on this node's test data")
+    best, score = listing.best and listing.best.provenance.score, chosen.score
+    is_ahead = best and score and best.is_comparable(score) and best.beats(score)
+    if best and score and is_ahead and figure_of(best) - figure_of(score) > least_fall(best):
+        notes.append(f"--model best has {best} on this node's test data")
     return notes

@@ -5,13 +5,14 @@ Two scores are set against each other only if they are known to be of the same t
 
 from __future__ import annotations
 
+import math
 from typing import Any
 
 from p2pfl.core.results.listing import Listing
 from p2pfl.core.results.provenance import Provenance
-from p2pfl.core.results.score import Score
-from p2pfl.models.held_out import CLEARLY, lead
-from p2pfl.models.score_watch import figure_of, least_fall
+from p2pfl.core.results.score import Score, figure_of
+from p2pfl.models.choice import CLEARLY
+from p2pfl.models.score_watch import least_fall
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text
 
@@ -77,7 +78,8 @@ def _doubt_of_best(best: Score, replaced: Score | None) -> str:
         return ""
     if _are_of_same_rows(best, replaced):
         # an overfitted model may keep its accuracy, and differ only in the loss
-        is_ahead = lead(best, replaced).loss > CLEARLY
+        gain = 0.0 if best.monitor else (replaced.loss or 0.0) - (best.loss or math.inf)
+        is_ahead = gain > CLEARLY * math.hypot(best.error, replaced.error) > 0
         return "" if is_ahead else "it scores about as the one that it replaces"
     return (
         "" if best.test_set else "a loop, and p2pfl up to 0.14, choose it anew on other test data"

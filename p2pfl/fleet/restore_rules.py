@@ -53,6 +53,7 @@ def restored_provenance(
         age=AGE_MAX if generation > generation_of(age) else age,
         steps_apart=0,
         sealed=None,
+        digest="",
         origin=before.origin_at(node).restored(node, now),
         node_state=node_state,
     )

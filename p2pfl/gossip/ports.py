@@ -15,7 +15,7 @@ from p2pfl.core.parameters import Layout, Vector
 from p2pfl.core.topology import Rule
 from p2pfl.core.wire.messages import Body
 from p2pfl.gossip.rules.exchange import GossipState
-from p2pfl.ports import Clock, Evaluation, Learner, Signer, State
+from p2pfl.ports import Clock, Evaluation, Learner, Signer
 from p2pfl.runtime.recorder import Recorder
 from p2pfl.runtime.requests import Requests
 
@@ -146,7 +146,7 @@ class Scoring(Protocol):
         """Return the weights that stand for the swarm now."""
 
     async def score_best(
-        self, present: Evaluation, evaluate: Callable[[Vector, State], Awaitable[Evaluation | None]]
+        self, present: Evaluation, evaluate: Callable[..., Awaitable[Evaluation | None]]
     ) -> None:
         """Score the best model on the rows of an evaluation, before `on_evaluation` takes that."""
 

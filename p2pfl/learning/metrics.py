@@ -10,22 +10,27 @@ The targets decide what is reported besides the loss:
 
 Labels that are no class of the model, such as -100 or 255, count nowhere. If the task has a loss of
 its own, `loss_probe.py` tells whether these figures apply, and which targets are padding.
+
+The deciding figure and the accuracy are also taken on blocks of rows (`core/results/blocks.py`).
 """
 
 from __future__ import annotations
 
 import math
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.results.blocks import BLOCKS, slices
 from p2pfl.errors import TaskError
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, checked_metrics
 from p2pfl.ports import Evaluation
+from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
     from p2pfl.learning.loss_probe import Gradient, LossProbe
@@ -65,6 +70,9 @@ class Scores:
         self._block_bytes = 0
         self._custom: defaultdict[str, list[tuple[float, int]]] = defaultdict(list)
         self._fault = ""
+        self._blocks: list[tuple[int, float]] = []
+        self._accuracy_blocks: list[tuple[int, float]] = []
+        self._right_by_row: NDArray[Any] | None = None
 
     def add(
         self,
@@ -74,8 +82,60 @@ class Scores:
         targets: NDArray[Any] | None = None,
         class_axis: int = 1,
         gradient: Gradient | None = None,
+        loss_of: Callable[[slice], float] | None = None,
+        is_apart: bool = False,
     ) -> None:
-        """Add a batch.
+        """Add a batch, and its blocks.
+
+        Args:
+            loss, rows, outputs, targets, class_axis, gradient: see `_add_whole`.
+            loss_of: returns the loss of some of its rows; without it, the batch is one block.
+            is_apart: the loss was not computed from these outputs, so only `metrics` gets them.
+        """
+        self._right_by_row = None
+        self._add_whole(loss, rows, outputs, targets, class_axis, gradient, is_apart)
+        self._count(batches=1)
+        parts = slices(rows, BLOCKS // int(self._sums["batches"]))  # later batches add fewer
+        if (right := self._right_by_row) is not None and len(right) == rows:
+            self._accuracy_blocks += [(at.stop - at.start, right[at].mean()) for at in parts]
+        name = self._task.monitor[0] if self._task.monitor else "loss"
+        values = [loss] if name == "loss" else []
+        if name == "loss" and loss_of is not None and len(parts) > 1:
+            values = _in_units_of(loss, [loss_of(at) for at in parts])
+        elif name != "loss" and outputs is not None and targets is not None:
+            values = [
+                self._figure_of(name, loss, outputs[at], targets[at], class_axis, is_apart)
+                for at in parts
+            ]
+        parts = slices(rows, len(values))
+        self._blocks += zip((at.stop - at.start for at in parts), values, strict=False)
+
+    def _figure_of(
+        self,
+        name: str,
+        loss: float,
+        outputs: NDArray[Any],
+        targets: NDArray[Any],
+        class_axis: int,
+        is_apart: bool,
+    ) -> float:
+        """Return a figure of one block; NaN if so few rows do not define it."""
+        block = Scores(self._task, None, self._ignored, may_be_one_hot=self._may_be_one_hot)
+        with np.errstate(all="ignore"):
+            block._add_whole(loss, len(targets), outputs, targets, class_axis, None, is_apart)
+            return block.result().figure(name)
+
+    def _add_whole(
+        self,
+        loss: float,
+        rows: int,
+        outputs: NDArray[Any] | None,
+        targets: NDArray[Any] | None,
+        class_axis: int,
+        gradient: Gradient | None,
+        is_apart: bool,
+    ) -> None:
+        """Add a batch to the sums.
 
         Args:
             loss: its mean loss.
@@ -85,7 +145,9 @@ class Scores:
             gradient: of its loss, while the probe needs it.
         """
         weight = rows
-        if outputs is not None and targets is not None:
+        if outputs is not None and targets is not None and self._task.metrics is not None:
+            self._keep(outputs, targets)
+        if outputs is not None and targets is not None and not is_apart:
             if outputs.shape == targets.shape and self._is_one_hot(targets):
                 self._add_classes(outputs, targets.argmax(1), 1, gradient)
             elif outputs.size == targets.size:
@@ -93,8 +155,6 @@ class Scores:
                 weight = rows if counted or not math.isnan(loss) else 0
             elif _has_a_label_each(outputs, targets, class_axis):
                 weight = self._add_classes(outputs, targets, class_axis, gradient)
-            if self._task.metrics is not None:
-                self._keep(outputs, targets)
         self._count(rows=rows, weight=weight, loss=loss * weight if weight else 0.0)
         if weight or not math.isnan(loss):  # the mean over no label is NaN
             self._count(rows_with_loss=rows, loss_by_rows=loss * rows)
@@ -122,10 +182,17 @@ class Scores:
         finite = {name: float(value) for name, value in figures.items() if math.isfinite(value)}
         accuracy = finite.pop("accuracy", None)
         found = Evaluation(loss, accuracy, int(sums["rows"]), finite, self._fault)
+        monitor, blocks = self._task.monitor, self._accuracy_blocks
+        found = replace(found, monitor=monitor, blocks=self._blocks, accuracy_blocks=blocks)
+        if monitor and not self._fault and monitor[0] not in ("loss", *figures):
+            known = list_text(["loss", *figures], 10)
+            fault = f"{self._task.name}: monitor names '{monitor[0]}', but there are only {known}"
+            found = replace(found, fault=fault)
         if accuracy is None or shares is None:
             return found
         is_fair = bool(shares.min() >= _FAIR_SHARE / len(shares))
-        return replace(found, chance=float(shares.max()), has_all_classes=is_fair)
+        chance = float(shares.max()) if not monitor or monitor[0] == "accuracy" else None
+        return replace(found, chance=chance, has_all_classes=is_fair, classes=len(shares))
 
     def _figures(self, loss: float) -> dict[str, Any]:
         """The usual figures that apply to these outputs and targets."""
@@ -179,6 +246,7 @@ class Scores:
         is_label = (targets >= 0) & (targets < classes) & (targets != ignored)
         if self._probe and gradient:
             is_label &= self._probe.counted_labels(gradient, outputs.shape, axis, targets, ignored)
+        self._right_by_row = _by_row(found == targets, is_label)
         found, labels = found[is_label], targets[is_label]
         right = labels[found == labels]
         self._count(labels=len(labels), right=len(right))
@@ -222,6 +290,8 @@ class Scores:
         # A Dice loss is flat on an image or a batch without a 1, which is no padding.
         within = tuple(range(1 if targets.ndim > 2 else 0, targets.ndim))
         is_counted = is_counted | ((targets == 0) & ~is_counted.any(within, keepdims=True))
+        threshold = 0.0 if ((outputs < 0) | (outputs > 1)).any() else 0.5
+        self._right_by_row = _by_row((outputs > threshold) == targets, is_counted)
         outputs, y = outputs[is_counted], targets[is_counted] == 1
         self._count(answers=len(y), not_probable=((outputs < 0) | (outputs > 1)).sum())
         for kind, said in (("as_logits", outputs > 0), ("as_probabilities", outputs > 0.5)):
@@ -245,6 +315,19 @@ class Scores:
                     self._custom[name].append((value, len(targets)))
         except TaskError as error:
             self._fault = str(error)
+
+
+def _by_row(is_right: NDArray[np.bool_], is_counted: NDArray[np.bool_]) -> NDArray[Any]:
+    """Return each row's right answers, (n,), scaled so that their mean is the accuracy."""
+    right = (is_right & is_counted).sum(axis=tuple(range(1, is_right.ndim)))
+    return np.asarray(right * (len(right) / max(int(is_counted.sum()), 1)))
+
+
+def _in_units_of(loss: float, of_blocks: list[float]) -> list[float]:
+    """Scale the losses of a batch's blocks to its own, which may be a sum over the rows."""
+    known = [one for one in of_blocks if math.isfinite(one)]
+    factor = max(loss * len(known) / sum(known), 1.0) if sum(known) else 1.0
+    return [factor * one for one in of_blocks]
 
 
 def _has_a_label_each(outputs: NDArray[Any], targets: NDArray[Any], class_axis: int) -> bool:

@@ -213,6 +213,11 @@ def cross_entropy(scores: Floats, y: Classes) -> Any:
     return np.add.reduce(losses.reshape(y.shape), axis=-1) / n
 
 
+def loss_of_rows(scores: Floats, y: Classes, rows: slice) -> float:
+    """Return the mean cross entropy of some rows, and change nothing."""
+    return float(cross_entropy(scores[rows].copy(), y[rows]))
+
+
 def distil(error: Floats, y: Classes, scores: Floats, classes: NDArray[np.bool_]) -> None:
     """Turn the gradient of `cross_entropy` into that for a `Teacher` with these scores."""
     odds = np.exp(scores - scores.max(axis=1, keepdims=True))
@@ -389,8 +394,8 @@ class NumpyLearner(Learner):
         with np.errstate(all="ignore"):
             for at in chunks(len(y), self._task.eval_batch_size or EVALUATION_ROWS):
                 outputs = self._model.outputs(views, x[at])
-                loss = float(cross_entropy(outputs.copy(), y[at]))
-                scores.add(loss, len(outputs), outputs, y[at])
+                loss_of = partial(loss_of_rows, outputs, y[at])
+                scores.add(loss_of(slice(None)), len(outputs), outputs, y[at], loss_of=loss_of)
         return scores.result()
 
     def state(self) -> State:

@@ -25,7 +25,7 @@ from p2pfl.learning.data.batches import Batches
 from p2pfl.learning.data.data import Data, as_arrays, is_empty
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.metrics import Scores
-from p2pfl.learning.numpy_learner import EVALUATION_ROWS, cross_entropy
+from p2pfl.learning.numpy_learner import EVALUATION_ROWS, loss_of_rows
 from p2pfl.learning.outputs import (
     ROWS,
     check_outputs,
@@ -170,7 +170,8 @@ class SklearnLearner(Learner):
         with np.errstate(all="ignore"):
             for at in chunks(len(y), self._task.eval_batch_size or EVALUATION_ROWS):
                 loss, outputs = self._predict(x[at], y[at])
-                scores.add(loss, len(outputs), outputs, y[at])
+                loss_of = partial(loss_of_rows if self._classes else _squared_error, outputs, y[at])
+                scores.add(loss, len(outputs), outputs, y[at], loss_of=loss_of)
         return scores.result()
 
     def state(self) -> State:
@@ -227,14 +228,14 @@ class SklearnLearner(Learner):
         model = self._model
         if not self._classes:
             outputs = model.predict(x)
-            return float(np.square(outputs - y.reshape(outputs.shape)).mean()), outputs
+            return _squared_error(outputs, y, slice(None)), outputs
         if hasattr(model, "decision_function"):
             scores = model.decision_function(x)
         else:
             scores = np.log(np.maximum(model.predict_proba(x), 1e-30))
         if scores.ndim == 1:
             scores = np.column_stack([np.zeros_like(scores), scores])
-        return float(cross_entropy(scores.copy(), y)), scores
+        return loss_of_rows(scores, y, slice(None)), scores
 
     def _checked(self, data: Data, where: str) -> Arrays:
         x, y = as_arrays(data, self._name)
@@ -271,6 +272,10 @@ def _headroom_of(model: Any) -> float:
 def _arrays_of(model: Any) -> dict[str, NDArray[Any]]:
     layers = _numbered(model, "coefs_", "intercepts_")
     return layers or {"coef_": model.coef_, "intercept_": model.intercept_}
+
+
+def _squared_error(outputs: NDArray[Any], y: NDArray[Any], rows: slice) -> float:
+    return float(np.square(outputs[rows] - y.reshape(outputs.shape)[rows]).mean())
 
 
 def _predictor(untrained: Any, arrays: State) -> Predictor:

@@ -40,6 +40,7 @@ class Task:
         shared: (name) -> whether that parameter or buffer travels.
         buffers: which travel: "statistics" of norm layers, all ("average") or none ("local").
         metrics: (outputs, targets) as numpy arrays -> a dict of numbers.
+        monitor: the name of the figure that decides in place of the loss, and "max" or "min".
         learner: makes what trains a model of another framework, from the model, (x, y) of both
             data sets, the seed of all nodes and that of this one.
         batch_size, eval_batch_size: samples per local step and per batch of an evaluation, >= 1.
@@ -81,6 +82,7 @@ class Task:
     shared: Callable[[str], bool] | None = None
     buffers: str = "statistics"
     metrics: Metrics | None = None
+    monitor: tuple[str, str] | None = None
     learner: Callable[[Any, Arrays, Arrays, int, int], Learner] | None = None
     batch_size: int = 16
     eval_batch_size: int | None = None
@@ -121,6 +123,7 @@ class Task:
         require(sizes, lambda v: isinstance(v, int) and v >= 1, "must be >= 1")
         require(positive, lambda v: _is_number(v) and v > 0, "must be > 0")
         require(["weight_decay"], lambda v: _is_number(v) and v >= 0, "must be >= 0")
+        require(["monitor"], _is_monitor, 'expected a name and "max" or "min": "recall", "max"')
         require(["buffers"], _BUFFERS.__contains__, "must be statistics, local or average")
         require(
             ["classes"], lambda v: not isinstance(v, set), "expected a list: a set has no order"
@@ -152,6 +155,11 @@ def with_hyperparameters(task: Task, **given: Any) -> Task:
 def source_digest(source: bytes) -> str:
     """The first 12 digits that `sha256sum` prints for a file, once its line ends are Unix's."""
     return hashlib.sha256(source.replace(b"\r\n", b"\n")).hexdigest()[:12]
+
+
+def _is_monitor(value: Any) -> bool:
+    is_pair = isinstance(value, tuple | list) and len(value) == 2
+    return is_pair and isinstance(value[0], str) and value[1] in ("max", "min")
 
 
 def _is_number(value: object) -> bool:

@@ -25,7 +25,7 @@ _ASSERTED = (
 )
 _OF_BUILT_IN_LEARNERS = (
     "learning_rate batch_size eval_batch_size weight_decay loss step optimizer scheduler clip_norm "
-    "shared buffers metrics device precision"
+    "shared buffers metrics monitor device precision"
 )
 
 

@@ -1,7 +1,8 @@
 """Keeps the model that scores best on test data, and warns when the node's score falls.
 
-Where tasks gossip without an end, the members' pooled scores choose it (`early_stopping.py`).
-Elsewhere, and while too few members state a score, the node's own do.
+The user's figure decides: the loss, or a task's `monitor`. This model is never served for its own
+score. It is there for a restore, and as a candidate for the swarm's best (`swarm_best.py`), which
+takes its place while that is served.
 
 Two models are compared only on the same rows. So the best one is scored again after a start and
 whenever the test data change, and the alarm's figures move with that score. The new score goes into
@@ -20,8 +21,9 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
 from p2pfl.core.events import FALL
 from p2pfl.core.generations import generation_of
@@ -29,10 +31,10 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.node_state import Baseline
 from p2pfl.core.results.provenance import BEST, MEAN, Provenance
-from p2pfl.core.results.score import Score
+from p2pfl.core.results.score import Score, figure_of
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.models.early_stopping import EarlyStopping
-from p2pfl.models.score_watch import ScoreWatch, figure_of, least_fall, noise_of
+from p2pfl.models.choice import is_clearly_better
+from p2pfl.models.score_watch import ScoreWatch, least_fall
 from p2pfl.models.trainers import Company
 from p2pfl.node.member_status import overloaded_members
 from p2pfl.node.members.record import is_quorum
@@ -45,14 +47,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _FEW_ROWS_SHARE = 0.1
-_DECIDING_ROWS = 4
-"""No smaller lead in right answers is two standard errors, by McNemar's test."""
-
-
-class _Scored(NamedTuple):
-    model: Checkpoint
-    score: Score
-    found: Evaluation
 
 
 class BestModel:
@@ -65,8 +59,8 @@ class BestModel:
     Attributes:
         provenance: of the best model, with its newest score; None until one is kept.
         evaluation: of that model, if this process has measured it on the present test data.
-        held: that model itself, while it is served.
-        stopping: says whether it is served; None in a loop, and in a run with an end.
+        served: that model itself, while it is the swarm's best and is served.
+        is_current: see `Baseline`.
     """
 
     def __init__(
@@ -96,7 +90,7 @@ class BestModel:
         self._chosen_with = self._previous = provenance.score if provenance else None
         self._present: Score | None = None
         self._narrow: float | None = None
-        self._has_fallen = self._has_new_rows = False
+        self._has_fallen = self._has_new_rows = self._is_given_up = False
         self._is_unscored = self._changes_unannounced = False
         self._has_test_data = node.learner.is_loop or node.learner.evaluation_steps is not None
         self._company_of_best = frozenset(provenance.contributors if provenance else ())
@@ -106,11 +100,8 @@ class BestModel:
         self._company = Company(self._company_of_best)
         last = self._previous or saved.score
         results.test_set = last.test_set if last else 0.0
-        learner = node.learner
-        is_endless = not (learner.is_loop or learner.plan is not None or node.config.stop.members)
-        self.stopping = EarlyStopping(node, saved, provenance) if is_endless else None
-        self.held: Checkpoint | None = None
-        self._candidate: _Scored | None = None
+        self.served: Checkpoint | None = None
+        self.is_current = False
 
     def _resume(self, best: Provenance, score: Score, saved: Provenance) -> None:
         """After a crash, the best model's file can be newer or older than the checkpoint."""
@@ -138,17 +129,21 @@ class BestModel:
         """The warnings about the score, by kind; none while there is nothing to measure it on."""
         return self._watch.warnings if self._has_test_data else {}
 
-    def beats_present(self, *, private: bool = False) -> float | None:
-        """Return the best model's `at` if it is known to be better than the present one.
+    def resume_serving(self, saved: Provenance) -> None:
+        """Serve the swarm's best model again, if the checkpoint that the node starts from did."""
+        best = self.provenance
+        if best is not None and best.digest and saved.beaten_by == best.at:
+            with suppress(OSError, ConfigError):  # the peers have it too
+                self.served = in_scratch(self._store.load(BEST), self._node.scratch)
 
-        Args:
-            private: scores on private test data count too, so the answer must stay on the device.
-        """
-        best, stopping = self.provenance, self.stopping
-        if not (best and best.score and stopping and stopping.is_past_best and self._has_test_data):
-            return None
-        is_private = best.score.is_private or self._node.config.hides_test_results
-        return best.at if private or not is_private else None
+    def serve(self, model: Checkpoint, found: Evaluation | None) -> None:
+        """Keep the swarm's best model, and no other while it is served."""
+        self.served = model
+        self._keep(model, found)
+
+    def give_up(self) -> None:
+        """Have the next evaluation replace the best model, which the swarm has found no better."""
+        self._is_given_up = True
 
     def baseline(self) -> Baseline | None:
         """Return what a checkpoint keeps, so that a restart continues the comparison."""
@@ -165,17 +160,16 @@ class BestModel:
             self._watch.warnings.get(FALL, ""),
             self._present,
             tuple(sorted(self._company_of_best)),
-            is_current=self.stopping is not None and not self.stopping.is_outdated,
+            is_current=self.is_current,
         )
 
     def begin_anew(self) -> None:
         """Note that the swarm starts again from the initial weights, which is no fall."""
         self._watch, self._is_outdated = ScoreWatch(), True
-        self._candidate = None
 
     def forget_present(self) -> None:
         """Note that the last evaluation is not of the node's present model."""
-        self._present = self._candidate = None
+        self._present = None
 
     def on_new_test_data(self) -> None:
         """Note that earlier scores are of other rows."""
@@ -195,7 +189,7 @@ class BestModel:
         is_due = known is None or known.samples != present.samples or self._changes_unannounced
         if best is None or not self._has_test_data or not (is_due or self._watch.is_about_to_warn):
             return
-        model = await self._model(best)
+        model = await self.load()
         found = await evaluate(model.weights, model.learner) if model else None
         self._is_unscored = model is not None and found is None
         if found is not None and (score := self._results.score_of(found)):
@@ -210,8 +204,6 @@ class BestModel:
         is_same = before.test_set and _is_repeated(before, score)
         test_set = self._results.test_set = before.test_set if is_same else self._store.now()
         self._watch.move(before, score, self._narrow, found.narrow_accuracy)
-        if self.stopping is not None and not is_same:
-            self.stopping.on_new_test_data(before, score)
         if not (is_same or is_expected):
             self._changes_unannounced = True
             self._watch.forget_window()
@@ -219,45 +211,33 @@ class BestModel:
         self.provenance, self.evaluation = replace(best, score=score), found
         self._previous, self._narrow, self._has_new_rows = score, found.narrow_accuracy, False
 
-    async def _model(self, best: Provenance) -> Checkpoint | None:
-        if pending := self._writer.pending.get(BEST):
-            return pending
+    async def load(self) -> Checkpoint | None:
+        """Return the best model; None if its file is lost."""
+        if (held := self.served or self._writer.pending.get(BEST)) or self.provenance is None:
+            return held
         try:
-            return await self._executor(self._store.load, model_id(best))
+            return await self._executor(self._store.load, model_id(self.provenance))
         except (OSError, StateError) as error:
             log.warning("the best model is lost, and is chosen anew: %s", error)
         except ConfigError:
             pass  # there was no room for it
         return None
 
-    async def hold_if_served(self) -> None:
-        """Have the best model at hand while it is served, since its file may be thinned out."""
-        best = self.provenance
-        if best is None or self.beats_present(private=True) is None:
-            self.held = None
-        elif self.held is None or self.held.provenance.at != best.at:
-            model = await self._model(best)
-            is_pending = model is self._writer.pending.get(BEST)
-            self.held = (
-                model if model is None or is_pending else in_scratch(model, self._node.scratch)
-            )
-            if model is None:
-                self.provenance = self.evaluation = None
-
     def is_beaten_by(self, found: Evaluation) -> bool:
         """Whether a model with this evaluation is to be kept as the best; any thread may ask."""
         score = self._results.score_of(found)
         best = self.provenance.score if self.provenance else None
-        if score is None or self._is_unscored or not self._store.is_enabled:
+        if score is None or self._is_unscored or self.served or not self._store.is_enabled:
             return False
-        if best is None or not self._continues(score):
+        if best is None or self._is_given_up or not self._continues(score):
+            return True
+        assert self.provenance is not None
+        is_replaced = generation_of(self.provenance.age) < generation_of(self._node.state.age)
+        if is_replaced and figure_of(best) - figure_of(score) <= least_fall(best):
             return True
         if self._has_more_company(score, found, best):
             return True
-        if self._may_lean(score):
-            return False
-        lead = self._lead_needed(best)
-        return figure_of(score) > figure_of(best) + lead if lead > 0 else score.beats(best)
+        return not self._may_lean(score) and score.beats(best) and self._is_no_luck(score, found)
 
     def _may_lean(self, score: Score) -> bool:
         """Whether members are away, and these rows would reward a model for forgetting them."""
@@ -284,25 +264,21 @@ class BestModel:
             fall = min(fall, self._narrow - found.narrow_accuracy)
         return fall <= least_fall(best) and not self._has_fallen
 
-    def _lead_needed(self, best: Score) -> float:
-        """On changing rows a spoilt model gets many tries, and wins one by chance.
-
-        So it has to lead by the noise that fewer rows have added, and by all noise after a fall.
-        """
-        chosen = self._chosen_with
-        if chosen is None or chosen.is_comparable(best) or _is_repeated(chosen, best):
-            return 0.0
-
-        def noise(rows: int) -> float:
-            least = _DECIDING_ROWS / rows if rows and best.accuracy is not None else 0.0
-            return max(noise_of(replace(best, samples=rows)), least)
-
-        return noise(best.samples) - (0.0 if self._has_fallen else noise(chosen.samples))
+    def _is_no_luck(self, score: Score, found: Evaluation) -> bool:
+        """On changing rows a spoilt model gets many tries, and would win one by chance."""
+        chosen, best = self._chosen_with, self.provenance.score if self.provenance else None
+        if not (chosen and best) or chosen.is_comparable(best) or _is_repeated(chosen, best):
+            return True
+        if not (self._has_fallen or best.samples < chosen.samples):
+            return True
+        if found.blocks and self.evaluation is not None:
+            return is_clearly_better(found, self.evaluation)
+        return figure_of(score) - figure_of(best) > least_fall(best)
 
     def _continues(self, score: Score) -> bool:
         """Whether a score can be set against those that the node remembers."""
         previous = self._previous
-        if previous is None or (previous.accuracy is None) != (score.accuracy is None):
+        if previous is None or previous.shown[:2] != score.shown[:2]:
             return False
         if score.samples == previous.samples:
             return not self._has_new_rows
@@ -330,66 +306,21 @@ class BestModel:
         has_weights = self.is_beaten_by(found) or not self._node.learner.is_loop
         if is_gossip:  # in other modes all members have trained every model
             self._company.observe(self._latest())
-        is_best = has_weights and self.is_beaten_by(found)
-        is_continued = self._continues(score)
-        if self.stopping is not None and is_gossip and self._store.is_enabled:
-            present = self._scored(score, found, age, weights())
-            chosen = self._choose_pooled(self.stopping, present, is_best, is_continued)
-        else:
-            chosen = self._scored(score, found, age, weights()) if is_best else None
+        if has_weights and self.is_beaten_by(found):
+            provenance = replace(self._latest().of_model(MEAN), age=age, score=score)
+            self._keep(self._results.model(weights(), provenance), found)
         self._warn(score, found, age)
         self._previous = self._present = replace(score, is_exact=False, age=age)
         self._has_new_rows = False
         is_restored, self._generation = generation_of(age) > self._generation, generation_of(age)
         self._has_fallen = FALL in self.warnings or (self._has_fallen and not is_restored)
-        if chosen is not None:
-            self.provenance, self._writer.pending[BEST] = chosen.model.provenance, chosen.model
-            self.held = None
-            self.evaluation, self._narrow = chosen.found, chosen.found.narrow_accuracy
-            self._chosen_with, self._has_fallen = chosen.score, False
-            self._take_company()
 
-    def _scored(self, score: Score, found: Evaluation, age: int, weights: Vector) -> _Scored:
-        provenance = replace(self._latest().of_model(MEAN), age=age, score=score)
-        return _Scored(self._results.model(weights, provenance), score, found)
-
-    def _choose_pooled(
-        self, stopping: EarlyStopping, present: _Scored, is_own_best: bool, is_continued: bool
-    ) -> _Scored | None:
-        """Return the new best model by the members' scores, if any, and judge the present one."""
-        score, peers = present.score, stopping.of_peers()
-        best = self.provenance.score if self.provenance else None
-        stopping.on_evaluation(score, self.provenance, peers)
-        # The peers' scores arrive late, so they are nearer to the model of the evaluation before.
-        earlier, self._candidate = self._candidate, present if peers else None
-        judged = earlier if earlier and peers and earlier.score.is_comparable(score) else present
-        can_judge = stopping.can_judge(present.found, peers)
-        needs_company = stopping.is_outdated or not can_judge
-        if best is None or not is_continued:
-            chosen, is_current = present, best is None
-        elif needs_company and self._has_more_company(score, present.found, best):
-            chosen, is_current = present, not stopping.has_untested_data
-        elif not peers and self._has_too_few_rows(score, best):
-            chosen, is_current = None, False
-        elif can_judge and stopping.has_settled(peers):
-            chosen, is_current = present, True
-        elif can_judge:
-            is_gain = not self._may_lean(score) and stopping.takes_lead(judged.score, best, peers)
-            chosen, is_current = judged if is_gain else None, False
-        else:
-            chosen, is_current = present if is_own_best else None, False
-        if chosen is not None:
-            stopping.on_best(chosen.score, peers, is_current=is_current)
-        if can_judge and best is not None and chosen is not present:
-            stopping.judge(score, chosen.score if chosen else best, peers)
-        else:
-            stopping.stand_down()
-        return chosen
-
-    def _has_too_few_rows(self, score: Score, best: Score) -> bool:
-        """Whether the test data have shrunk so far that this score may beat the best by chance."""
-        has_shrunk = self._chosen_with is not None and best.samples < self._chosen_with.samples
-        return has_shrunk and figure_of(score) < figure_of(best) + self._lead_needed(best)
+    def _keep(self, model: Checkpoint, found: Evaluation | None) -> None:
+        self.provenance, self._writer.pending[BEST] = model.provenance, model
+        self.evaluation, self._narrow = found, found and found.narrow_accuracy
+        self._chosen_with = model.provenance.score
+        self._has_fallen = self._is_given_up = False
+        self._take_company()
 
     def _take_company(self) -> None:
         """Members that sleep in turn stay in it, or each return would count as a newcomer."""
@@ -406,8 +337,13 @@ class BestModel:
         r2 = found.metrics.get("r2")
         narrow, momentum = found.narrow_accuracy, self._node.state.rule.momentum.factor
         overloaded = overloaded_members(self._node)
-        self._watch.is_past_best = self.stopping is not None and self.stopping.is_past_best
-        self._watch.record(score, found.chance, age, changes, now, narrow, r2, momentum, overloaded)
+        best = self.provenance.score if self.provenance else None
+        self._watch.is_past_best = self.served is not None
+        self._watch.ceiling = figure_of(best) if best and best.is_comparable(score) else math.inf
+        # On few or unequal classes, a good model can stay below the share of the commonest.
+        is_uneven = found.chance is not None and found.classes and not found.has_all_classes
+        chance = 1 / found.classes if is_uneven else found.chance
+        self._watch.record(score, chance, age, changes, now, narrow, r2, momentum, overloaded)
         for kind, text in self.warnings.items():
             if kind not in known:
                 log.warning("%s", text)

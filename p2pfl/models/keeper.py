@@ -9,6 +9,7 @@ These are all the models that a node holds; only gossip has `shared` and `teache
     sealed     the last model that all sites have signed (`node/result_store.py`)
     proposed   those that the sites are about to sign (`results/copies.py`)
     best       the best on test data, on the disk (`best_model.py`)
+    offered    the swarm's best, which takes that name while it is served (`swarm_best.py`)
     history    earlier ones, and the result of each run, on the disk
     replaced   those that a restore or a peer's model has replaced, on the disk (`replacements.py`)
     good       the last sound weights, in case training diverges (`gossip/training/rollback.py`)
@@ -47,10 +48,10 @@ from p2pfl.core.results.provenance import (
 )
 from p2pfl.core.wire import Value
 from p2pfl.models.best_model import BestModel
-from p2pfl.models.held_out import STATUS_KEY
+from p2pfl.models.swarm_best import SwarmBest
 from p2pfl.node.result import Result
 from p2pfl.node.result_store import ModelWriter, ResultStore
-from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore, State
+from p2pfl.ports import Checkpoint, Evaluation, Executor, ModelStore
 from p2pfl.runtime.work import frozen_copy
 
 if TYPE_CHECKING:
@@ -106,6 +107,7 @@ class Keeper:
 
     Attributes:
         best: has the best model, and warns of a fall of the score.
+        swarm_best: None unless the node takes part in the choice of the swarm's best model.
         results: stores sealed models.
         store, writer: hold all models on the disk, and write them.
         shared: is set by gossip's mode, for as long as the node gossips.
@@ -142,13 +144,26 @@ class Keeper:
             provenance=best,
             saved=saved.provenance,
         )
-        if self.has_untrained_data:
-            self.on_new_data()
+        self.swarm_best: SwarmBest | None = None
         self._shared_evaluated: tuple[float, Evaluation] | None = None
         self._listed: tuple[Provenance, Listing] | None = None
         self._history_age = node.state.age
         self._started_at = node.clock()
         self._history_due = node.clock() + node.config.checkpoint_every_s
+
+    def compare_with_peers(self, serial: Executor, saved: Provenance) -> None:
+        """Take part in the choice of the swarm's best, if this node may trust and tell scores."""
+        node, config, learner = self._node, self._node.config, self._node.learner
+        is_guarded = config.is_private or config.fault_model == "byzantine"
+        can_agree = config.seal and config.status.enabled and node.keeps_models
+        # local layers fit only the shared ones that they were trained with
+        is_apart = learner.is_loop or learner.has_private or config.stop.members
+        if can_agree and not (is_guarded or is_apart):
+            baseline = saved.node_state.baseline
+            is_current = baseline is None or baseline.is_current
+            self.best.is_current = is_current and not self.has_untrained_data
+            self.best.resume_serving(saved)
+            self.swarm_best = SwarmBest(node, self.best, self.results, serial)
 
     # --- the result -------------------------------------------------------------------------------
 
@@ -183,7 +198,7 @@ class Keeper:
             own_score=self._scores[LATEST] if has_mean else None,
             is_of_gossip_loop=node.learner.is_loop and shared is not None,
             keeps_absent=shared is not None and shared.keeps_absent,
-            beaten_by=self.best.beats_present(),
+            beaten_by=self.best.served.provenance.at if self.best.served else None,
             node_state=NodeState(
                 data_mark=self._data_mark(),
                 retirements=tuple(record.retirements.values()),
@@ -218,18 +233,15 @@ class Keeper:
         """Whether the sealed model is from before most of the learning."""
         return self.sealed is not None and is_negligible(self.sealed.provenance, self.latest())
 
-    def choose(self, *, sealed: bool = True, private: bool = False) -> Result:
+    def choose(self, *, sealed: bool = True) -> Result:
         """Return the node's result; see `Node.result`."""
         shared = self._described_shared()
         stored = self._stored_seals() if sealed else Listing([])
-        latest = self.latest()
-        if private:
-            latest = replace(latest, beaten_by=self.best.beats_present(private=True))
-        choice = stored.choose(Unsealed(latest, shared, self.best.provenance))
+        choice = stored.choose(Unsealed(self.latest(), shared, self.best.provenance))
         return Result(*choice, partial(self._weights, choice.name))
 
     def to_seal(self, mean_has_all: bool) -> Result:
-        """Return the model of the next seal, which is as a rule the present one.
+        """Return the model of the next seal, which is as a rule the one that is served.
 
         A site that is starved, or whose rate is near zero, still signs. So seals would follow the
         others as they forget its data. They take the shared model then, but robust sites sign only
@@ -238,7 +250,9 @@ class Keeper:
         Args:
             mean_has_all: all who have trained the node's own model are in its estimate of the mean.
         """
-        record = self._node.member_record
+        record, served = self._node.member_record, self.choose(sealed=False)
+        if served.name == BEST:
+            return served
         if (self._node.roll_call.idle() or record.lagging) and self._state.robust is None:
             unkept = replace(self.latest(), keeps_absent=False)  # a seal claims to be of all
             choice = Listing([]).choose(Unsealed(unkept, self._described_shared()))
@@ -254,7 +268,7 @@ class Keeper:
         return (self._in_memory(name) or self.store.load(name)).weights
 
     def _in_memory(self, name: str) -> Checkpoint | None:
-        best = self.writer.pending.get(BEST) or self.best.held
+        best = self.best.served or self.writer.pending.get(BEST)
         return self.shared_model if name == SHARED else {SEALED: self.sealed, BEST: best}.get(name)
 
     def _stored_seals(self) -> Listing:
@@ -345,8 +359,8 @@ class Keeper:
     def on_new_data(self) -> None:
         """Note that this node has got training data which earlier models have not seen."""
         self.has_untrained_data = True
-        if self.best.stopping is not None:
-            self.best.stopping.on_new_data()
+        if self.swarm_best is not None:
+            self.swarm_best.on_new_data()
 
     def on_new_test_data(self) -> None:
         """Have the shared and the best model scored again."""
@@ -354,16 +368,17 @@ class Keeper:
         self.best.on_new_test_data()
 
     async def score_best(
-        self, present: Evaluation, evaluate: Callable[[Vector, State], Awaitable[Evaluation | None]]
+        self, present: Evaluation, evaluate: Callable[..., Awaitable[Evaluation | None]]
     ) -> None:
         """Score the best model again if the rows of this evaluation may be new to it."""
         await self.best.score_again(present, evaluate)
+        if self.swarm_best is not None:
+            await self.swarm_best.score(present, evaluate)
 
     async def score_kept(
         self, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]
     ) -> tuple[Evaluation, int, str] | None:
         """Return the evaluation, age and name of a kept model that is the result, but for seals."""
-        await self.best.hold_if_served()
         is_apart = not (self._node.learner.has_private or self.latest().is_shared)
         # the choice may depend on its score
         gossip, shared = self.shared, self.shared_model if is_apart else None
@@ -372,7 +387,7 @@ class Keeper:
                 return None
             self._shared_evaluated = shared.provenance.at, found
             gossip.on_evaluation(shared, found)
-        result = self.choose(sealed=False, private=True)  # private scores are not published
+        result = self.choose(sealed=False)
         found = self._evaluation_of(result.name, result.provenance)
         return None if found is None else (found, result.age, result.name)
 
@@ -384,9 +399,7 @@ class Keeper:
 
     def stated_fields(self) -> dict[str, Value]:
         """Return the status fields by which members pool their scores."""
-        stopping = self.best.stopping
-        stated = stopping.stated if stopping and stopping.is_pooled else None
-        return {STATUS_KEY: list(stated)} if stated else {}
+        return self.swarm_best.stated_fields() if self.swarm_best else {}
 
     def public_warnings(self) -> dict[str, str]:
         """Return the warnings about the score by kind; none if the test data are private."""
@@ -409,8 +422,6 @@ class Keeper:
 
     async def write_due(self) -> None:
         """Write what is to be kept, as far as the disk's wear allows."""
-        if self.best.stopping is not None:
-            self.best.stopping.tick(self.best.provenance)
         if not self.store.is_enabled:
             return
         now = self._node.clock()

@@ -1,7 +1,8 @@
 """Detects a lasting fall of a node's score, and a node whose accuracy stays at chance.
 
 Single evaluations are noisy, so only the median of a window counts. A fall is measured from the
-best such median. When the test rows change, all figures move as the best model's score does.
+best such median, but from no more than the best model has: by the user's figure, a model may
+rightly give up accuracy. When the test rows change, all figures move as the best model's score does.
 
 A model that learns the classes of other sites has more wrong answers to choose from, so it loses
 some accuracy here. That is no fall while it tells this site's classes apart as well as before.
@@ -13,11 +14,10 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
 
 from p2pfl.core.events import CHANCE, FALL
 from p2pfl.core.results.node_state import Baseline
-from p2pfl.core.results.score import Score
+from p2pfl.core.results.score import Score, figure_of
 from p2pfl.node.members.record import MemberChange
 from p2pfl.support.units import duration_text, list_text
 
@@ -38,18 +38,6 @@ _SAME_TIME_S = 10.0
 _NAMED = 5
 
 
-def figure_of(score: Score) -> float:
-    """Return the figure that should grow: the accuracy, or else the negative loss."""
-    return -(score.loss or 0.0) if score.accuracy is None else score.accuracy
-
-
-def noise_of(score: Score) -> float:
-    """Return about two standard errors of that figure; 0 if the number of rows is not known."""
-    figure = figure_of(score)
-    variance = figure**2 if score.accuracy is None else max(figure * (1 - figure), 0.05)
-    return 2 * math.sqrt(variance / score.samples) if score.samples else 0.0
-
-
 class ScoreWatch:
     """Judges the evaluations of one node, which are of the same rows unless `move` is called.
 
@@ -58,11 +46,13 @@ class ScoreWatch:
     Attributes:
         warnings: a sentence for each of `FALL` and `CHANCE`, while it holds.
         is_past_best: the node serves its best model in place of the one that is scored.
+        ceiling: the figure of its best model, on the same rows.
     """
 
     def __init__(self) -> None:
         self.warnings: dict[str, str] = {}
         self.is_past_best = False
+        self.ceiling = math.inf
         self._window: deque[tuple[float, float, float]] = deque()  # time, figure, narrow figure
         self._peak = self._narrow_peak = -math.inf
         self._good_at = 0.0
@@ -100,7 +90,7 @@ class ScoreWatch:
 
         A lead over that model is not carried, since it may be owed to the old rows.
         """
-        if _kind_differs(before, now):
+        if before.shown[:2] != now.shown[:2]:
             self.warnings.clear()
             self.forget_window()
             self._peak = self._narrow_peak = -math.inf
@@ -109,7 +99,7 @@ class ScoreWatch:
 
         def moved(figure: float, place: int) -> float:
             figure = min(figure, old[place])
-            if now.accuracy is None and max(old[place], new[place]) < 0:
+            if now.shown[1] == "min" and max(old[place], new[place]) < 0:
                 return figure * new[place] / old[place]  # a loss has no fixed scale
             return figure + new[place] - old[place]
 
@@ -151,14 +141,10 @@ class ScoreWatch:
         if len(window) < _WINDOW_SCORES:
             return
         level = statistics.median(figure for _, figure, _ in window)
-        self._peak = max(self._peak, level)
-        if score.accuracy is None:
-            peak = replace(score, loss=-self._peak)
-        else:
-            peak = replace(score, accuracy=self._peak)
-        margin = least_fall(peak, _variance(score, r2))
+        self._peak = min(max(self._peak, level), self.ceiling)
+        margin = least_fall(score, _variance(score, r2), self._peak)
         self._judge_fall(score, level, margin, changes, now)
-        if score.accuracy is not None and chance is not None and chance < 1:
+        if score.shown[0] == "accuracy" and chance is not None and chance < 1:
             self._judge_chance(level, score, chance, age, changes, now)
 
     def _judge_fall(
@@ -167,7 +153,7 @@ class ScoreWatch:
         narrow = statistics.median(figure for _, _, figure in self._window)
         self._narrow_peak = max(self._narrow_peak, narrow)
         fall = self._peak - level
-        if score.accuracy is not None and level >= _KEPT_SHARE_MIN * self._peak:
+        if score.shown[0] == "accuracy" and level >= _KEPT_SHARE_MIN * self._peak:
             fall = min(fall, self._narrow_peak - narrow)
         if fall <= margin / 2:
             self._good_at = self._window[len(self._window) // 2][0]
@@ -178,10 +164,11 @@ class ScoreWatch:
         if self._fell_at is None:
             self._fell_at = now
         if now - self._fell_at >= _WINDOW_S / 2 and FALL not in self.warnings:
-            if score.accuracy is None:
-                what = f"the test loss has risen from {-self._peak:.3g} to {-level:.3g}"
+            name, mode, _ = score.shown
+            if mode == "min":
+                what = f"the test {name} has risen from {-self._peak:.3g} to {-level:.3g}"
             else:
-                what = f"the accuracy has fallen from {self._peak:.3f} to {level:.3f}"
+                what = f"the {name} has fallen from {self._peak:.3f} to {level:.3f}"
             who = _suspects(changes, self._good_at, self._fell_at, now)
             advice = f"`p2pfl models` lists earlier models{self._likely_cause()}"
             if self.is_past_best:
@@ -230,11 +217,9 @@ class ScoreWatch:
 
 
 def _figures(score: Score, narrow: float | None) -> tuple[float, float]:
-    return figure_of(score), figure_of(score) if narrow is None else narrow
-
-
-def _kind_differs(one: Score, other: Score) -> bool:
-    return (one.accuracy is None) != (other.accuracy is None)
+    return figure_of(score), narrow if narrow is not None and score.shown[
+        0
+    ] == "accuracy" else figure_of(score)
 
 
 def _variance(score: Score, r2: float | None) -> float:
@@ -242,12 +227,14 @@ def _variance(score: Score, r2: float | None) -> float:
     return abs(score.loss or 0.0) / (1 - r2) if r2 is not None and r2 < 1 else 1.0
 
 
-def least_fall(peak: Score, variance: float = 0.0) -> float:
-    """Return by how much a figure has to drop from this score to count as a fall."""
-    if peak.accuracy is not None:
-        return max(_FALL_ACCURACY, noise_of(peak))
-    least = _FALL_LOSS * min(variance, 1.0)
-    return max(_FALL_LOSS_SHARE * abs(figure_of(peak)), least, noise_of(peak))
+def least_fall(score: Score, variance: float = 0.0, peak: float | None = None) -> float:
+    """Return by how much a figure has to drop to count as a fall, from a `peak` or this score."""
+    name, size = score.shown[0], abs(figure_of(score) if peak is None else peak)
+    if name == "accuracy":  # two standard errors of a share
+        noise = 2 * math.sqrt(max(size * (1 - size), 0.05) / score.samples) if score.samples else 0
+        return max(_FALL_ACCURACY, noise)
+    least = max(_FALL_LOSS_SHARE * size, _FALL_LOSS * min(variance, 1.0))
+    return max(least if name == "loss" else _FALL_ACCURACY * size, 2 * score.error)
 
 
 def _suspects(changes: Iterable[MemberChange], good_at: float, bad_at: float, now: float) -> str:

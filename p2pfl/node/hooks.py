@@ -175,7 +175,7 @@ class Keeping(Scoring, Protocol):
     def failure(self) -> str:
         """Why a model that waits in memory is not written; empty if no write of one has failed."""
 
-    def choose(self, *, sealed: bool = True, private: bool = False) -> Result:
+    def choose(self, *, sealed: bool = True) -> Result:
         """Return the node's result; see `Node.result`."""
 
     def model(self, name: str) -> Checkpoint | None:

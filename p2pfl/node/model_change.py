@@ -250,4 +250,4 @@ def _convert_kept(name: str, files: ModelFiles, learner: Learner, follower: Foll
 
 def _converted(provenance: Provenance) -> Provenance:
     """A moment later, since the time is part of a kept model's id."""
-    return replace(provenance, at=provenance.at + 1e-3, score=None)
+    return replace(provenance, at=provenance.at + 1e-3, score=None, digest="")

@@ -607,16 +607,15 @@ class Node:
         assert self.current_run is not None
         return self.current_run
 
-    def result(self, *, sealed: bool = True, private: bool = False) -> Result:
+    def result(self, *, sealed: bool = True) -> Result:
         """Return the model that users get now, with its name, age and score, and the reason.
 
         Args:
             sealed: False passes over seals, which are too rare to follow the training by.
-            private: private test data have a say, so nothing of the answer may leave the device.
         """
         if self.keeper is None:
             return without_kept_models(self.state)
-        return self.keeper.choose(sealed=sealed, private=private)
+        return self.keeper.choose(sealed=sealed)
 
     def documents_of_run(self) -> list[Document]:
         """Return the swarm's documents, but none of sites whose run has ended without this node."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from p2pfl.core.durations import CostPause
 from p2pfl.core.limits import wear_bytes_per_day
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.blocks import standard_error
 from p2pfl.core.results.provenance import HISTORY, SEALED, SHARED, Provenance, Sealed
 from p2pfl.core.results.score import Score
 from p2pfl.core.results.seal import Seal
@@ -201,7 +202,10 @@ class ResultStore:
         """Return the score that is stored with a model; None if no figure is finite."""
         accuracy = _finite(found.accuracy)
         loss = _finite(found.loss)
-        if accuracy is None and loss is None:
+        monitor = found.monitor and (*found.monitor, float(found.figure(found.monitor[0])))
+        if self._learner.is_loop and accuracy is not None:  # a loop's `best` is its most accurate
+            monitor = "accuracy", "max", accuracy
+        if (accuracy is None and loss is None) or (monitor and not math.isfinite(monitor[2])):
             return None
         return Score(
             accuracy,
@@ -210,6 +214,8 @@ class ResultStore:
             has_all_classes=found.has_all_classes,
             is_private=self._config.hides_test_results,
             test_set=self.test_set,
+            monitor=monitor,
+            error=standard_error(found.blocks)[0],
         )
 
 

@@ -15,6 +15,7 @@ from p2pfl.models.keeper import Keeper
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.ports import Checkpoint
 from p2pfl.results.copies import Copies
+from p2pfl.results.offers import Offers
 from p2pfl.results.run_status import describe_run
 from p2pfl.results.sealer import Sealer
 from p2pfl.runtime.work import Serial, Spawn
@@ -87,6 +88,8 @@ class SealedRun:
             resumed_run=saved.provenance.joint_run,
             has_crashed=not saved.is_last,
         )
+        if keeper.swarm_best is not None:
+            self.sealer.offers = Offers(node, keeper, self.sealer.sealing, copies, self.credit)
         self.capabilities: int = (Capability.SEALS | Capability.TRAINERS).value
         self._node = node
         self.handlers: Handlers = {CopyModel: copies}

@@ -19,8 +19,8 @@ from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
 from p2pfl.core.replication.documents import DocumentStore
 from p2pfl.core.replication.reader import Reader
-from p2pfl.core.results.provenance import SHARED, decode_seal
-from p2pfl.core.results.seal import RETIRED, SITES_MAX, Candidate, Fact, Seal, pack
+from p2pfl.core.results.provenance import BEST, SHARED, decode_seal
+from p2pfl.core.results.seal import OF_BEST, RETIRED, SITES_MAX, Candidate, Fact, Seal, pack
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, WireError
 from p2pfl.gossip.rules.exchange import GossipState
@@ -35,6 +35,7 @@ from p2pfl.results.copies import Copies
 from p2pfl.results.departure import Departure
 from p2pfl.results.rules.ends import ENDS, Ends
 from p2pfl.results.rules.ledger import StatementLedger
+from p2pfl.results.rules.pace import ROUND_BYTES
 from p2pfl.results.rules.phases import Phase
 from p2pfl.results.rules.proposer import Proposer, Step
 from p2pfl.results.rules.sealing import Planned, Sealing, Situation, Terms
@@ -47,14 +48,13 @@ from p2pfl.support.text import printable
 
 if TYPE_CHECKING:
     from p2pfl.results.hosting import Hosting
+    from p2pfl.results.offers import Offers
 
 log = logging.getLogger(__name__)
 
 _TICK_S = 0.1
 _IDLE_TICK_S = 0.5
 _WRITE_RETRY_S = 10.0
-_ROUND_BYTES = 100_000
-"""What the requests that spread one round's statements cost a node, besides their content."""
 _STATEMENTS_PER_ROUND = 8
 
 
@@ -79,6 +79,7 @@ class Sealer:
         sealing: the decisions.
         averaging: makes the model of a seal where the sites' estimates of the mean differ.
         hosting: None unless the node is a member without data.
+        offers: None unless the node takes part in the choice of the swarm's `best`.
         is_alone_since_start: no other site has been here since the node was started.
         departure: decides when the node may leave.
         planned: see `Situation`.
@@ -113,6 +114,7 @@ class Sealer:
     sealing: Sealing = field(init=False)
     averaging: Averaging = field(init=False)
     hosting: Hosting | None = None
+    offers: Offers | None = None
     is_alone_since_start: bool = True
     planned: Planned | None = None
     reported: Mapping[bytes, Evaluation] | None = None
@@ -319,6 +321,8 @@ class Sealer:
         if self.sealing.situation.is_crowded:
             self._withdraw()
         await self.averaging.follow()
+        if self.offers is not None:
+            await self.offers.follow()
         self._move_models()
         await self._adopt()
         self.departure.disk_fault = self.results.disk_fault
@@ -414,7 +418,7 @@ class Sealer:
     def _move_models(self) -> None:
         """Get the weights of the open proposal and of a better seal, and pass on what is here."""
         sealing, ledger, copies = self.sealing, self.sealing.ledger, self.copies
-        sources = self.averaging.sources()
+        sources = self.averaging.sources() | (self.offers.sources() if self.offers else {})
         for seal in [*filter(None, [ledger.result]), *sealing.seals.better()]:
             holders = [one for one in ledger.holders(seal) if one != self.me]
             if holders and seal.candidate.layout == ledger.own.layout:
@@ -499,6 +503,8 @@ class Sealer:
         if chosen.name == SHARED:
             of_then = chosen.provenance.contributors
             trained_by = {node: name for node, name in trained_by.items() if node in of_then}
+        elif chosen.name == BEST:
+            trained_by = dict(chosen.provenance.trained_by)
         frozen = await frozen_copy(chosen.weights, self.copies.scratch)
         return self._of_weights(frozen, trained_by, chosen.age, copies=2)
 
@@ -514,7 +520,7 @@ class Sealer:
     ) -> Proposal:
         """Propose weights whose seal costs a node about so many copies of a model."""
         sealing, model = self.sealing, self.copies.add(frozen)
-        overhead = _ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
+        overhead = ROUND_BYTES + _STATEMENTS_PER_ROUND * self._statements.nbytes
         cost = copies * frozen.nbytes + overhead
         if sealing.members:  # or a tiny model would wait for minutes for each seal that it needs
             cost = min(cost, 4 * frozen.nbytes)
@@ -529,7 +535,7 @@ class Sealer:
         tallies = [answer.tally or b"" for answer in answers]
         base, at, shift, drafts = self._answers.next_draft(draft, base, tallies)
         if not shift:  # a new base, which all have to fetch
-            self.sealing.pace.on_further_draft(2 * base.nbytes + _ROUND_BYTES // 3)
+            self.sealing.pace.on_further_draft(2 * base.nbytes + ROUND_BYTES // 3)
         model = self.copies.add(shifted(base, at, shift))
         candidate = self._proposer.next_draft(draft.candidate, model)
         return Proposal(candidate, self.copies.add(base), at, shift, drafts)
@@ -542,6 +548,8 @@ class Sealer:
         facts = self._proposer.facts_for(candidate)
         if retired := self.record.retired().keys() & {one.node for one in candidate.unsigned}:
             facts += (candidate.marks(RETIRED, retired),)
+        if own.offer is not None and own.offer.age == candidate.age:  # a table's is also corrected
+            facts += (Fact(OF_BEST, "yes"),)
         self._answers.weighting = self.masses.rule  # here, since `answer` runs in another thread
         if candidate.layout != own.layout and own.result is not None:
             self.sealing.on_answer(

@@ -12,7 +12,7 @@ from pathlib import Path
 from p2pfl.core.parameters import Layout
 from p2pfl.core.parameters.parameters import as_metadata
 from p2pfl.core.replication.documents import Document
-from p2pfl.core.results.listing import Listed, Listing, model_id
+from p2pfl.core.results.listing import Listed, Listing, file_stem, model_id
 from p2pfl.core.results.provenance import LATEST, MEAN
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.training.kept_models import without_training
@@ -39,7 +39,7 @@ class File:
         """Its entry in a listing."""
         saved = self.saved
         nbytes = saved.weights.nbytes + sum(array.nbytes for array in saved.learner.values())
-        path = _FOLDER / self.id
+        path = _FOLDER / (LATEST if self.reason == LATEST else file_stem(saved.provenance))
         return Listed(self.id, path, self.reason, saved.provenance, self.layout.digest, nbytes)
 
     def stored(self, name: str = MEAN) -> StoredModel:
@@ -62,7 +62,7 @@ class Disk:
         node: the node's id, made at the first start.
         newest, previous: the last two checkpoints; `newest` is None after a torn write.
         newest_layout, previous_layout: theirs; None for one that no node has written.
-        models: the kept models by id.
+        models: the kept models by the names of their files.
         documents, quota: as they were last saved.
         questions: the files of a site of a roster, by name.
         is_full: nothing can be written.
@@ -108,7 +108,7 @@ class Disk:
     def keep(self, model: File) -> None:
         """Add a kept model; raises as `save`."""
         self._check_room()
-        self.models[model.id] = replace(model, saved=_copy(model.saved))
+        self.models[file_stem(model.saved.provenance)] = replace(model, saved=_copy(model.saved))
 
     def keep_question(self, name: str, data: bytes) -> None:
         """Write a file of `questions`; raises as `save`."""
@@ -130,7 +130,7 @@ class Disk:
         listed = listing.find(choice or listing.default)
         if listed is None:
             raise ConfigError(f"the simulated disk has no model '{choice or LATEST}'")
-        return self._files()[listed.id].stored(choice or listing.default)
+        return self._files()[Path(listed.path).name].stored(choice or listing.default)
 
     def checkpoint(self) -> StoredModel | None:
         """Load the newest readable checkpoint that a node has written."""
@@ -252,7 +252,7 @@ class OpenDisk:
     def delete(self, model: Listed) -> None:
         """Delete a kept model, if it is still there."""
         if not self.is_killed():
-            self.disk.models.pop(model.id, None)
+            self.disk.models.pop(Path(model.path).name, None)
 
     def free_bytes(self) -> float:
         """A simulated disk is either full or endless."""

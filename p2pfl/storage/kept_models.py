@@ -15,7 +15,7 @@ from functools import cache
 from pathlib import Path
 from threading import Lock
 
-from p2pfl.core.results.listing import Listed, Listing, model_id, with_newest_score
+from p2pfl.core.results.listing import Listed, Listing, file_stem, with_newest_score
 from p2pfl.core.results.provenance import (
     BEST,
     LATEST,
@@ -161,7 +161,7 @@ def is_picked_privately(found: CheckpointFile) -> bool:
 def _listed(path: Path) -> Listed:
     about = read_about(path)
     reason = about.get(KEPT_AS, LATEST)
-    name = LATEST if reason == LATEST else path.stem
+    name = LATEST if reason == LATEST else path.stem.removeprefix(f"{BEST}-")
     try:
         provenance, layout = provenance_text.decode(about), about["layout"]
     except ValueError, LookupError:
@@ -171,7 +171,7 @@ def _listed(path: Path) -> Listed:
 
 def model_path(state_dir: Path, provenance: Provenance) -> Path:
     """The file of a kept model."""
-    return state_dir / MODELS / f"{model_id(provenance)}.safetensors"
+    return state_dir / MODELS / f"{file_stem(provenance)}.safetensors"
 
 
 def keep_copy(state_dir: Path, found: CheckpointFile, model: Checkpoint, reason: str) -> None:

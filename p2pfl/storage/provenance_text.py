@@ -11,6 +11,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.node_state import NodeState
 from p2pfl.core.results.provenance import Provenance, decode_seal
 from p2pfl.errors import WireError
@@ -62,10 +63,10 @@ def public(provenance: Provenance) -> Provenance:
 
 
 def seal_entries(provenance: Provenance) -> dict[str, str]:
-    """Return the entries that name a sealed model, and prove it."""
+    """Return the entries that name a sealed model and prove it, or name the swarm's best."""
     sealed = provenance.sealed
     if sealed is None:
-        return {}
+        return {MODEL_ID: model_id(provenance)} if provenance.digest else {}
     entries = {MODEL_ID: sealed.model_id, SEAL: sealed.record}
     with suppress(WireError):
         receipts = decode_seal(sealed.record).receipts

@@ -16,8 +16,8 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
-COMMIT = "8d5f6b92"
-"""Release 0.18.0."""
+COMMIT = "93568789"
+"""Release 0.19.0."""
 TODAY, LAST = "p2pfl", "p2pfl_last"
 _SHARED = re.compile(
     r"(config|errors|ports|support|lan|machine|storage|topology_files|learning|dashboard|sim"

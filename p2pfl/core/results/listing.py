@@ -25,6 +25,7 @@ from p2pfl.core.results.provenance import (
     choose,
     name_of_run,
 )
+from p2pfl.core.results.seal import short_id
 
 MODELS_MAX = 24
 REPLACED_MAX = 8
@@ -36,7 +37,7 @@ class Listed:
     """A model on the disk, known by its header.
 
     Attributes:
-        id: six hex digits, or the twelve of a sealed model; `LATEST` for the checkpoint.
+        id: six hex digits, or twelve for a seal and the swarm's best; `LATEST` for the checkpoint.
         reason: why it was written: `LATEST`, `SEALED`, `SHARED`, `BEST`, `TEACHER`, `REPLACED` or
             `HISTORY`.
         layout: the digest of its model.
@@ -189,7 +190,14 @@ def model_id(provenance: Provenance) -> str:
     """The id of a kept model."""
     if provenance.sealed is not None:
         return provenance.sealed.model_id
+    if provenance.digest:
+        return short_id(bytes.fromhex(provenance.digest))
     return blake2b(f"{provenance.at!r} {provenance.age}".encode(), digest_size=3).hexdigest()
+
+
+def file_stem(provenance: Provenance) -> str:
+    """The name of a kept model's file; the swarm's `best` has the id of a seal of it."""
+    return f"{BEST}-" * bool(provenance.digest) + model_id(provenance)
 
 
 def surplus(listing: Listing, budget_bytes: float, now: float) -> list[Listed]:

@@ -30,7 +30,7 @@ class Baseline:
         warning: about a fall that still lasts.
         present: the score of the node's present model, when it was last compared.
         company: the ids of those whose data it had learnt; p2pfl 0.15 did not store them.
-        is_current: it lacked nothing that the swarm had to learn; see `models/early_stopping.py`.
+        is_current: the node's test rows were known to stand for its training rows.
     """
 
     at: float

@@ -3,7 +3,7 @@
 The result is the *sealed* model, which every site has signed. Without a current one, it is the
 node's estimate of the swarm's *mean*, unless an earlier model is known to be better:
 
-    best      the members' held-out scores say so (`models/early_stopping.py`)
+    best      the members' comparison on their test rows says so (`models/choice.py`)
     shared    a member is away whose knowledge nothing keeps; this is the last mean of all
 
 The node's own model is the *latest*.
@@ -133,7 +133,8 @@ class Provenance:
         origin: in a checkpoint of gossip, its training; p2pfl 0.15 did not store it.
         has_like_data: in a shared model, its contributors had; see `absence/likeness.py`.
         keeps_absent: those who have trained on keep the classes of all that are away.
-        beaten_by: the `at` of the best model, if public scores show that it is better.
+        beaten_by: the `at` of the best model, while the swarm's comparison shows it to be better.
+        digest: in hex, the `seal.model_digest` of a best model that all members have.
         node_state: that of the node which took it, at that time.
     """
 
@@ -158,6 +159,7 @@ class Provenance:
     has_like_data: bool = field(default=False, kw_only=True)
     keeps_absent: bool = field(default=False, kw_only=True)
     beaten_by: float | None = field(default=None, kw_only=True)
+    digest: str = field(default="", kw_only=True)
     node_state: NodeState = field(default=NodeState(), kw_only=True)
 
     @property
@@ -269,7 +271,9 @@ def choose(
     if sealed is None or not _is_current(sealed, latest, shared):
         return choice
     is_agreed = sealed.sealed is not None and sealed.sealed.is_agreed
-    if choice.name == BEST and not is_agreed:  # a swarm without an end seals whatever it has
+    seal = sealed.sealed.seal if sealed.sealed else None
+    # `best` is the result only while the comparison says so, and no seal tells how long that is
+    if not is_agreed and (choice.name == BEST or (seal is not None and seal.is_of_best)):
         return choice
     return ModelChoice(SEALED, "the sites have signed it", sealed)
 

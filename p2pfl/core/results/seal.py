@@ -77,6 +77,8 @@ COUNTED = "counted"
 """The mean staleness and weight of its updates, with a space between them."""
 MISSED = "missed"
 """The fact that names the members without whom much of such a run went on."""
+OF_BEST = "best"
+"""The fact that the model is the swarm's `best`, which a site that joined later has only scored."""
 RECORD_FACTS = (TRAINED, FORMER, LACKING, UNCONFIRMED, SIGNED_AT, SINCE, EARLIER, RETIRED)
 """The facts that describe the run, and not a site's settings. With the settings of a private site
 they reach `ENTRIES_MAX`, above which a receipt is refused."""
@@ -247,7 +249,12 @@ class Seal:
     @property
     def model_id(self) -> str:
         """The name of its model, the same at every site."""
-        return self.candidate.model.hex()[:_ID_DIGITS]
+        return short_id(self.candidate.model)
+
+    @property
+    def is_of_best(self) -> bool:
+        """Whether its model is an earlier one, which the swarm served as `best`."""
+        return bool(self._stated(OF_BEST))
 
     @property
     def is_final(self) -> bool:
@@ -305,7 +312,7 @@ class Seal:
             return f"{list_text(sorted(lacking))} did not sign it{short and f', and {short}'}"
         if len(signers) < members:
             return f"only {len(signers)} of {members} sites signed it"
-        if len(self.trainers) < (members or len(self.sites)):
+        if len(self.trainers) < (members or len(self.sites)) and not self.is_of_best:
             idle = [name for node, name in signers.items() if node not in self.trainers]
             return f"{list_text(sorted(idle))} signed it, but had not trained it"
         if names := self._stated(LACKING):
@@ -381,6 +388,11 @@ class Seal:
             if is_signed is not None and not is_signed(one.node, one.signed_bytes(), one.proof):
                 return f"the signature of {one.name} does not hold"
         return ""
+
+
+def short_id(digest: bytes) -> str:
+    """Return the id by which users know the model with this `model_digest`."""
+    return digest.hex()[:_ID_DIGITS]
 
 
 def model_digest(layout: str, weights: Vector) -> bytes:

@@ -1,8 +1,7 @@
 """Resting: a swarm that learns nothing more trains and exchanges rarely.
 
 A node has reached a *plateau* when doubling its training has improved neither its loss nor its
-accuracy, and the model does better than guessing. Nor does it learn while the model *overfits*, so
-that the held-out scores stay clearly below those of an earlier one (`models/early_stopping.py`).
+accuracy, and the model does better than guessing.
 
 Every packet says how long ago any node was last known to be learning. Nodes rest only when that is
 long ago, so one newcomer wakes all, and none rests before the others.
@@ -17,8 +16,6 @@ WINDOW_S, WINDOW_CYCLES = 30.0, 100
 """The shortest window over which loss and accuracy are averaged."""
 QUIET_S, HOP_S = 20.0, 1.0
 """News is over after `QUIET_S`; each hop adds to its age, or latency would keep it young."""
-PATIENCE_STEPS = 800
-"""Of the whole swarm, since its best model or its waking; or half of those before, if more."""
 _JUMP = 3.0
 _LOSS_SHARE, _LOSS_OF_CLASSES, _ACCURACY = 0.01, 0.005, 0.002
 
@@ -46,16 +43,6 @@ class Rest:
         self._window_ends = now + WINDOW_S
         self._cycles, self._losses, self._accuracies = 0, 0.0, 0.0
         self._before = math.inf, 0.0
-        self._overfits = False
-        self._woken_age: int | None = None
-
-    def on_held_out(self, is_worse: bool, best_age: int, age: int) -> None:
-        """Take whether the model of this age scores clearly worse than the best one."""
-        if self._woken_age is None or age < self._woken_age:
-            self._woken_age = age
-        gained_at = max(best_age, self._woken_age)
-        patience = max(PATIENCE_STEPS, (gained_at - self._woken_age) / 2)
-        self._overfits = is_worse and self._longest_s > 0 and age - gained_at >= patience
 
     def on_cycle(
         self, loss: float, accuracy: float | None, now: float, is_guessing: Callable[[], bool]
@@ -66,8 +53,7 @@ class Rest:
             self.wake(now)
         if not (self.is_learning and self._longest_s):
             return
-        if not self._overfits:
-            self._news_at = now
+        self._news_at = now
         self._cycles += 1
         self._losses += loss
         self._accuracies += accuracy or 0.0
@@ -84,7 +70,7 @@ class Rest:
 
     def quiet_s(self, now: float) -> float:
         """How long ago any node was last known to be learning."""
-        is_active = self.is_learning and not (self.is_held_back or self._overfits)
+        is_active = self.is_learning and not self.is_held_back
         return 0.0 if is_active else max(now - self._news_at, 0.0)
 
     def on_news(self, quiet_s: float, now: float) -> None:
@@ -95,6 +81,6 @@ class Rest:
 
     def pause_s(self, now: float) -> float:
         """The pause between two cycles, which grows as the quiet lasts; 0 while awake."""
-        if self.is_learning and not self._overfits:
+        if self.is_learning:
             return 0.0
         return min(max(self.quiet_s(now) - QUIET_S, 0.0) / 2, self._longest_s)

@@ -129,12 +129,5 @@ class LocalRun:
 
 
 def _is_better(new: Evaluation, old: Evaluation) -> bool:
-    """Weigh the relative changes of loss and errors alike, as one may rise and the other fall."""
-    if not (math.isfinite(new.loss) and math.isfinite(old.loss)):
-        return math.isfinite(new.loss)
-    change = (new.loss - old.loss) / (abs(new.loss) + abs(old.loss) or 1.0)
-    if new.accuracy is not None and old.accuracy is not None:
-        # one error more for each, or a single row would decide where there are few
-        errors = abs(1 - new.accuracy) + abs(1 - old.accuracy) + 2 / new.samples
-        change += (old.accuracy - new.accuracy) / errors
-    return change < 0
+    """Judge by the user's figure; any number is better than none."""
+    return math.isfinite(new.merit) and not new.merit <= old.merit

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -36,14 +36,16 @@ class Difference:
     """One figure of a model, beside that of a reference.
 
     Attributes:
-        figure: its name; of `LOSS` less is better, and of any other more.
+        figure: its name.
         margin: half the width of the interval of `change`; None if the rows are too few.
+        is_cost: less of it is better, as always of `LOSS`.
     """
 
     figure: str
     reference: float
     value: float
     margin: float | None
+    is_cost: bool = False
 
     @property
     def change(self) -> float:
@@ -55,7 +57,7 @@ class Difference:
         """How the model does against the reference."""
         if self.margin is None:
             return "too few rows"
-        if self.figure != LOSS:
+        if self.figure != LOSS and not self.is_cost:
             return verdict_of(self.change, self.margin)
         size = max(abs(self.reference), abs(self.value)) or 1.0
         return verdict_of(-self.change / size, self.margin / size)
@@ -70,10 +72,6 @@ class Difference:
         return f"{self.change:+z{form}}{margin}"
 
 
-def joint_verdict(differences: Iterable[Difference]) -> str:
-    """The verdict of several figures: a clear one counts, and two that disagree are "mixed"."""
-    verdicts = {one.verdict for one in differences}
-    if {"better", "worse"} <= verdicts:
-        return "mixed"
-    ranked = "better", "worse", "unclear", "no better"
-    return next((one for one in ranked if one in verdicts), "too few rows")
+def joint_verdict(differences: Sequence[Difference]) -> Verdict:
+    """The verdict of the user's figure, which is the last of them."""
+    return differences[-1].verdict if differences else "too few rows"

@@ -1,8 +1,7 @@
 """Scores models on a device's test data, in blocks of neighbouring samples.
 
-Neighbours are often alike, as the windows of one text are, so an interval comes from the spread
-between blocks and not between samples (the method of batch means). Alternate blocks form two
-halves, of which one can choose a model that the other scores.
+An interval comes from the spread between blocks (`core/results/blocks.py`). Alternate blocks form
+two halves, of which one can choose a model that the other scores.
 """
 
 from __future__ import annotations
@@ -17,8 +16,9 @@ from typing import Any
 import numpy as np
 
 from p2pfl.core.parameters import Vector
+from p2pfl.core.results.blocks import BLOCKS_MIN, standard_error
 from p2pfl.errors import TaskError
-from p2pfl.learning.comparison.paired import LOSS, Difference, margin_of
+from p2pfl.learning.comparison.paired import LOSS, Difference
 from p2pfl.learning.data.data import Data, count, subset
 from p2pfl.learning.loaded_task import LoadedTask
 from p2pfl.learning.user_code import user_errors
@@ -27,8 +27,6 @@ from p2pfl.ports import Evaluation, Learner, State
 ACCURACY = "accuracy"
 
 _BLOCKS = 40
-_BLOCKS_MIN = 10
-"""Fewer give no interval."""
 _SAMPLES_MAX = 10_000
 """Of more, each block keeps only its first; they tell an accuracy to a point or better."""
 
@@ -57,7 +55,7 @@ class Scored:
     @property
     def figures(self) -> dict[str, float]:
         """The finite ones by name: accuracy, loss, and the other metrics."""
-        found = {name: _figure(self.whole, name) for name in (ACCURACY, LOSS)}
+        found = {name: self.whole.figure(name) for name in (ACCURACY, LOSS)}
         return {k: one for k, one in {**found, **self.whole.metrics}.items() if math.isfinite(one)}
 
     def interval(self, name: str) -> tuple[float, float] | None:
@@ -66,38 +64,40 @@ class Scored:
             return _perplexity(ends[0]), _perplexity(ends[1])
         if name not in (ACCURACY, LOSS):
             return None
-        value, margin = _figure(self.whole, name), self._margin(name, self._by_block(name))
+        value, margin = self.whole.figure(name), self._margin(name, self._by_block(name))
         if margin is None:
             return None
         low, high = value - margin, value + margin
         return (max(low, 0.0), min(high, 1.0)) if name == ACCURACY else (low, high)
 
     def against(self, reference: Scored) -> list[Difference]:
-        """Compare accuracy and loss, as far as both models have them, block by block."""
+        """Compare the accuracy, the loss and last any `monitor`, block by block."""
+        monitor, mode = self.whole.monitor or (LOSS, "min")
         return [
             Difference(
                 name,
                 reference.figures[name],
                 self.figures[name],
                 self._margin(name, self._by_block(name) - reference._by_block(name)),
+                is_cost=name == monitor != LOSS and mode == "min",
             )
-            for name in (ACCURACY, LOSS)
+            for name in (*(one for one in (ACCURACY, LOSS) if one != monitor), monitor)
             if name in self.figures and name in reference.figures
         ]
 
     def _by_block(self, name: str) -> Any:
-        return np.array([_figure(block, name) for block in self.blocks])
+        return np.array([block.figure(name) for block in self.blocks])
 
     def _margin(self, name: str, values: Any) -> float | None:
-        is_known = np.isfinite(values)
-        if (blocks := int(is_known.sum())) < _BLOCKS_MIN:
+        sizes = np.array([one.samples for one in self.blocks])
+        error, blocks = standard_error(np.column_stack([sizes, values]))
+        if blocks < BLOCKS_MIN:
             return None
-        sizes, values = np.array([one.samples for one in self.blocks])[is_known], values[is_known]
-        influences = (values - np.average(values, weights=sizes)) * sizes / sizes.sum()
-        student = 1.96 + 2.4 / (blocks - 1) + 3 / (blocks - 1) ** 2  # his t, to two digits
-        margin = margin_of(influences * math.sqrt(blocks / (blocks - 1)), student)
+        margin = error * (1.96 + 2.4 / (blocks - 1) + 3 / (blocks - 1) ** 2)  # Student's t
         # equal answers show no spread, yet other rows might differ so often: the rule of three
-        return max(margin, 3 / int(sizes.sum())) if name == ACCURACY else margin
+        return (
+            max(margin, 3 / int(sizes[np.isfinite(values)].sum())) if name == ACCURACY else margin
+        )
 
 
 class Scorer:
@@ -167,7 +167,7 @@ def pooled(parts: Sequence[Evaluation]) -> Evaluation:
     def mean(values: Sequence[float]) -> float:
         return float(np.average(values, weights=[part.samples for part in parts]))
 
-    loss, accuracy = (mean([_figure(one, name) for one in parts]) for name in (LOSS, ACCURACY))
+    loss, accuracy = (mean([one.figure(name) for one in parts]) for name in (LOSS, ACCURACY))
     names = [name for name in parts[0].metrics if all(name in part.metrics for part in parts)]
     metrics = {name: mean([part.metrics[name] for part in parts]) for name in names}
     if "perplexity" in metrics:
@@ -175,7 +175,8 @@ def pooled(parts: Sequence[Evaluation]) -> Evaluation:
     if "rmse" in metrics:
         metrics["rmse"] = math.sqrt(mean([part.metrics["rmse"] ** 2 for part in parts]))
     samples = sum(part.samples for part in parts)
-    return Evaluation(loss, None if math.isnan(accuracy) else accuracy, samples, metrics)
+    known = None if math.isnan(accuracy) else accuracy
+    return Evaluation(loss, known, samples, metrics, monitor=parts[0].monitor)
 
 
 def _units(test: Data, batch_size: int) -> tuple[Callable[[Any], Data], int]:
@@ -189,11 +190,6 @@ def _units(test: Data, batch_size: int) -> tuple[Callable[[Any], Data], int]:
             return lambda rows: test.subset(rows).in_process(), test.samples
     batches = list(test.epoch(batch_size))
     return lambda places: Loader([batches[at] for at in places], list, test.where), len(batches)
-
-
-def _figure(evaluation: Evaluation, name: str) -> float:
-    value = evaluation.loss if name == LOSS else evaluation.accuracy
-    return math.nan if value is None else value
 
 
 def _perplexity(loss: float) -> float:

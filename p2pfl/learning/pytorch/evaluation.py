@@ -134,7 +134,7 @@ class Evaluator:
             is_trial: the ignored label is not known yet, so the model's loss cannot be judged.
         """
         task, found = self._task, []
-        for piece, _ in pieces:
+        for piece, share in pieces:
             is_probed = self._probe is not None and self._probe.is_needed
             # a step may take the labels out of its batch, or change it in place
             is_run_again = is_probed and (task.step or self._probes_model)
@@ -151,8 +151,15 @@ class Evaluator:
             elif is_probed:
                 gradient = partial(loss_gradient, task, self._module, self._device, intact, result)
             tensors = result.outputs, result.targets
+            is_apart = bool(task.metrics) and result.outputs is None and result.targets is not None
+            if is_apart:  # the step has not run the model exactly once
+                with self._device.autocast():
+                    tensors = self._forward.outputs_of(piece), result.targets
             arrays = (as_array(t) if isinstance(t, Tensor) and t.ndim else None for t in tensors)
-            found.append((result.loss.item(), rows_of(piece), *arrays, result.class_axis, gradient))
+            # it keeps the outputs on the device, which has no room for those of several pieces
+            loss_of = result.loss_of if result.of_outputs and share == 1 else None
+            sums = result.loss.item(), rows_of(piece), *arrays, result.class_axis, gradient
+            found.append((*sums, loss_of, is_apart))
         return found
 
     def _has_inner_loss(self, result: Result) -> bool:
@@ -164,7 +171,7 @@ class Evaluator:
             self._has_warned = True
             log.warning(
                 "metrics() is not called: it needs a batch with one tensor of targets, and a model "
-                "that runs once on it and returns a tensor, or a dict with 'logits'"
+                "that takes its inputs and returns a tensor, or a dict with 'logits'"
             )
 
     @contextmanager

@@ -618,7 +618,7 @@ class TorchLearner(Learner):
         task = self._task
         loader = Loader(data, tuple, where) if isinstance(data, tuple) else data
         batch, pieces = self._evaluator.try_batch(loader, where)
-        _, rows, outputs, targets, axis, _ = pieces[0]
+        _, rows, outputs, targets, axis, *_ = pieces[0]
         if isinstance(data, tuple) and data[1].dtype.kind == "i" and not (task.loss or task.step):
             check_classes(int(data[1].max()), outputs.shape[axis], where)
         may_distil = not (self._forward.is_own or self._plan or self._mechanism)

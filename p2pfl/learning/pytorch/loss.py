@@ -11,8 +11,10 @@ Outputs are a tensor, or an object or dict with `logits`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
-from contextlib import ExitStack
+import math
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -20,7 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pfl.errors import TaskError
-from p2pfl.learning.data.loader import TARGET_KEYS, targets_of, tensors_of
+from p2pfl.learning.data.loader import TARGET_KEYS, map_tensors, targets_of, tensors_of
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import IGNORED, describe
 
@@ -37,6 +39,16 @@ class Result(NamedTuple):
     class_axis: int
     given: Any = None
     """All that the model has returned."""
+    of_outputs: Callable[[Any, Any], Tensor] | None = None
+    """What has computed the loss from the outputs and targets, if anything has."""
+
+    def loss_of(self, rows: slice) -> float:
+        """Return the loss of some rows; NaN if it takes only whole batches."""
+        assert self.of_outputs is not None
+        with suppress(TaskError), user_errors("loss()"):
+            parts = (map_tensors(lambda t: t[rows], one) for one in (self.outputs, self.targets))
+            return float(self.of_outputs(*parts))
+        return math.nan
 
 
 class Forward:
@@ -63,7 +75,7 @@ class Forward:
         """
         task, targets, is_training = self._task, targets_of(batch), torch.is_grad_enabled()
         loss, given = self._custom_step(batch) if task.step else self._call(batch, where)
-        outputs, axis = scores_of(given), 1
+        outputs, axis, of_outputs = scores_of(given), 1, None
         if isinstance(outputs, Tensor) and isinstance(targets, Tensor):
             is_last = outputs.ndim > 2 and outputs.shape[:-1] == targets.shape
             is_second = (*outputs.shape[:1], *outputs.shape[2:]) == targets.shape
@@ -72,17 +84,21 @@ class Forward:
                 if "CausalLM" in type(given).__name__ and _has_unshifted_labels(batch):
                     outputs, targets = outputs[:, :-1], targets[:, 1:]
         if loss is None and task.step is None:
-            if task.loss is not None:
-                loss = task.loss(outputs, targets)
-            else:
-                loss = default_loss(outputs, targets, axis, where)
+            of_outputs = task.loss or partial(default_loss, class_axis=axis, where=where)
+            loss = of_outputs(outputs, targets)
         if not isinstance(loss, Tensor) or loss.numel() != 1:
             raise TaskError(
                 f"{self._source} gives {describe(loss)}, expected a tensor with one number"
             )
         if is_training and not loss.requires_grad:
             raise TaskError(f"{self._source} gives a number that does not depend on the parameters")
-        return Result(loss, outputs, targets, axis, given)
+        return Result(loss, outputs, targets, axis, given, of_outputs)
+
+    def outputs_of(self, batch: Any) -> Any:
+        """Run the model on a batch's inputs, as without a `step`; None if it does not take them."""
+        with suppress(TaskError), user_errors("the model"):
+            return scores_of(self._call(batch, "")[1])
+        return None
 
     def is_unlabelled(self, result: Result, batch: Any = None) -> bool:
         """Whether all labels are ignored, which makes their mean loss NaN.

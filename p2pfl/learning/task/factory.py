@@ -41,6 +41,7 @@ from p2pfl.learning.task.loading import (
     setting_value,
 )
 from p2pfl.learning.task.predicting import with_preparation
+from p2pfl.learning.task.training_sample import sample_training
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import UserLearner, user_errors
 from p2pfl.learning.validation import describe
@@ -105,6 +106,8 @@ def build_learner(
     if task.is_embedded:
         learner.present_data = lambda: (parts, train, shard)
     if not (reloads and hasattr(learner, "use")):
+        sample = partial(sample_training, learner, train, lambda: parts.test)
+        learner.sample_training = sample  # type: ignore[method-assign]
         return learner
     from p2pfl.learning.task.reloading import PrivateReloading, Reloading
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
@@ -16,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from p2pfl.core.parameters import Vector
 from p2pfl.errors import DeviceError, LearnerError, OutOfMemoryError, TaskError
 from p2pfl.learning.data.data import (
     Data,
@@ -29,9 +31,10 @@ from p2pfl.learning.data.data import (
 )
 from p2pfl.learning.partition import OWNERS, Shard
 from p2pfl.learning.task.loading import call_data, checked, own_part
+from p2pfl.learning.task.training_sample import sample_training
 from p2pfl.learning.user_code import user_errors
 from p2pfl.learning.validation import Arrays, checked_data
-from p2pfl.ports import Learner, Reloaded, Update, Wrapper
+from p2pfl.ports import Evaluation, Learner, Reloaded, Update, Wrapper
 
 if TYPE_CHECKING:
     from p2pfl.core.privacy.budget import Hashes
@@ -78,6 +81,10 @@ class Reloading(Wrapper):
     def evaluation_steps(self) -> float | None:
         """See `Learner`; a user's learner need not know what to do without test data."""
         return getattr(self._inner, "evaluation_steps", 0.0) if not is_empty(self.test) else None
+
+    def sample_training(self) -> Callable[[Vector], Evaluation] | None:
+        """See `Learner`."""
+        return sample_training(self._inner, self._train, lambda: self.test)
 
     def reload(self) -> str:
         """Use what the data functions give now; describe the change of the training data."""

@@ -193,6 +193,8 @@ def _from_names(
     for name in ("step", "classes", "preprocessing", "metrics"):
         if isinstance(given.get(name), int | ModuleType):  # a counter or an import of that name
             del given[name]
+    if not isinstance(given.get("monitor"), str | tuple | list):  # such as an object that logs
+        given.pop("monitor", None)
     epochs = given.get("epochs")
     if not (epochs is None or (isinstance(epochs, int) and epochs >= 1)):
         del given["epochs"]  # such as a counter, or the epochs of an EEG recording

@@ -15,6 +15,8 @@ _EVERY_SHARE = 0.1
 """Between those bounds, this share of the steps since the sites came together."""
 COST_SHARE = 0.08
 """Of a node's bytes and of its time, that sealing may take."""
+ROUND_BYTES = 100_000
+"""What the requests that spread one round's statements cost a node, besides their content."""
 
 
 class SealPace:

@@ -115,6 +115,22 @@ class Estimate:
 
 
 @frozen
+class Offer:
+    """A model that is offered as the swarm's `best` (`results/offers.py`).
+
+    Attributes:
+        model: its digest.
+        age, trainers: of that model; the keys are packed as in `models/trainers.py`.
+        made_at: the age of the offering member's present model at that time.
+    """
+
+    model: Digest
+    age: Age
+    made_at: Age
+    trainers: Annotated[bytes, packed(FIGURES_BYTES_MAX)]
+
+
+@frozen
 class Statement:
     """What a member is, wants and has.
 
@@ -132,6 +148,8 @@ class Statement:
         has_given_up: it asks for the end because a wait for other members has reached its limit.
         leans: its estimate of the mean leans towards some sites' data, so seals are to average it.
             None until it has stated that.
+        takes_offers: it fetches the swarm's `best`, and states its comparison of that model.
+        offer: the one that stands, as far as it knows.
     """
 
     name: Name
@@ -154,6 +172,8 @@ class Statement:
     leans: Annotated[bool | None, optional(flag), ADDED] = None
     collection: Annotated[Collection | None, optional(parsed(Collection)), ADDED] = None
     estimate: Annotated[Estimate | None, optional(parsed(Estimate)), ADDED] = None
+    takes_offers: Annotated[bool, flag, ADDED] = False
+    offer: Annotated[Offer | None, optional(parsed(Offer)), ADDED] = None
 
     @property
     def is_asking(self) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.core.results.blocks import slices
 from p2pfl.ports import Evaluation
 from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.support.records import CELL_ROWS
@@ -22,13 +23,14 @@ def evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
     """
     if not len(truth):
         return Evaluation(math.nan, None, 0)
-    mean_loss = loss(truth, predicted)
+    mean_loss, parts = loss(truth, predicted), slices(len(truth))
+    blocks = [(len(truth[at]), loss(truth[at], predicted[at])) for at in parts]
     if predicted.ndim == 1:
         metrics = {"rmse": math.sqrt(mean_loss)}
         if variance := float(truth.var()):
             metrics["r2"] = 1 - mean_loss / variance
-        return Evaluation(mean_loss, None, len(truth), metrics)
-    accuracy = float(np.mean(predicted.argmax(axis=1) == truth))
+        return Evaluation(mean_loss, None, len(truth), metrics, blocks=blocks)
+    is_right = predicted.argmax(axis=1) == truth
     metrics = {}
     if len(present := np.unique(truth)) > 1:
         # each class against the rest; both give the same where there are two
@@ -37,7 +39,15 @@ def evaluate(truth: NDArray[Any], predicted: NDArray[np.float64]) -> Evaluation:
     if len(present) < predicted.shape[1]:
         narrow = float(np.mean(present[predicted[:, present].argmax(axis=1)] == truth))
     # no `chance`: where nearly all of a site's rows have one class, a good model can stay below it
-    return Evaluation(mean_loss, accuracy, len(truth), metrics, narrow_accuracy=narrow)
+    return Evaluation(
+        mean_loss,
+        float(is_right.mean()),
+        len(truth),
+        metrics,
+        narrow_accuracy=narrow,
+        blocks=blocks,
+        accuracy_blocks=[(len(truth[at]), float(is_right[at].mean())) for at in parts],
+    )
 
 
 def loss(truth: NDArray[Any], predicted: NDArray[np.float64]) -> float:
