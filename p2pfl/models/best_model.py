@@ -142,7 +142,7 @@ class BestModel:
         self._keep(model, found)
 
     def give_up(self) -> None:
-        """Have the next evaluation replace the best model, which the swarm has found no better."""
+        """Have the next sound model replace the best one, which the swarm has found no better."""
         self._is_given_up = True
 
     def baseline(self) -> Baseline | None:
@@ -229,13 +229,7 @@ class BestModel:
         best = self.provenance.score if self.provenance else None
         if score is None or self._is_unscored or self.served or not self._store.is_enabled:
             return False
-        if best is None or self._is_given_up or not self._continues(score):
-            return True
-        assert self.provenance is not None
-        is_replaced = generation_of(self.provenance.age) < generation_of(self._node.state.age)
-        if is_replaced and figure_of(best) - figure_of(score) <= least_fall(best):
-            return True
-        if self._has_more_company(score, found, best):
+        if best is None or not self._continues(score) or self._is_superseded(score, found, best):
             return True
         return not self._may_lean(score) and score.beats(best) and self._is_no_luck(score, found)
 
@@ -248,16 +242,21 @@ class BestModel:
             missed |= record.away
         return bool(self._company_of_best & missed) and not score.has_all_classes
 
-    def _has_more_company(self, score: Score, found: Evaluation, best: Score) -> bool:
-        """Whether the present model has learnt from members that the best lacks, and is sound."""
-        if self._company.settled <= self._company_of_best:
-            return False
+    def _is_superseded(self, score: Score, found: Evaluation, best: Score) -> bool:
+        """Whether the best model lacks something that its score hides, and the present is sound.
+
+        It may be given up, be from before a restore, or lack members that the present has learnt.
+        """
+        assert self.provenance is not None
         is_best_alone = not self._company_of_best
-        if score.has_all_classes and not is_best_alone:  # the score shows what they have added
+        lacks_members = not self._company.settled <= self._company_of_best
+        lacks_members &= is_best_alone or not score.has_all_classes  # else the score shows them
+        is_replaced = generation_of(self.provenance.age) < generation_of(self._node.state.age)
+        if not (lacks_members or self._is_given_up or is_replaced):
             return False
         # Other classes cost accuracy on these rows, and no figure tells that from a spoilt model.
         lacks_classes = found.chance is not None and not score.has_all_classes
-        if lacks_classes and is_best_alone:
+        if lacks_classes and (self._is_given_up or (lacks_members and is_best_alone)):
             return True
         fall = figure_of(best) - figure_of(score)
         if found.narrow_accuracy is not None and self._narrow is not None:

@@ -100,7 +100,7 @@ def judge(members: Collection[Comparison | None], *, was_served: bool) -> Verdic
     is_complete = len(stated) == len(members)
     figure = _pooled([(one.rows, one.gain, one.error) for one in leads])
     accuracy = _pooled([(one.rows, one.accuracy_gain, one.accuracy_error) for one in leads])
-    if min(figure, accuracy) <= 0:
+    if not (figure > 0 and accuracy > 0):
         return Verdict.BEHIND if is_complete else Verdict.UNCLEAR
     if any(one.is_outdated for one in stated):
         return Verdict.OUTDATED

@@ -24,7 +24,6 @@ _SHARED = re.compile(
     r"|core\.(codecs|cycle\.cues|events|parameters(?!\.initial)|wire(?!\.capabilities))"
     r"|core\.results\.(?!origin|experiment)\w+)(\.|$)"
 )
-_WARNING_OF_GONE_KEY = re.compile(r"if (config\.)?gossip\.(last_mix_s|missed_cycles)\b.*:")
 
 
 @cache
@@ -60,12 +59,6 @@ def node_of(package, **arguments):
     """Build a node from today's arguments; one of the last release chooses among its own modes."""
     if package == LAST:
         arguments["mode"] = module(LAST, "modes").choose_mode
-        config = arguments["config"]  # it shares today's, where these two may be left open
-        budgets = {
-            "checkpoint_bytes_per_day": config.checkpoint_bytes_per_day or 3e9,
-            "checkpoint_share": config.checkpoint_share or 0.05,
-        }
-        arguments["config"] = config.model_copy(update=budgets)
     return module(package, "node").Node(**arguments)
 
 
@@ -100,7 +93,6 @@ class _Importer:
 
 def _execute(file, made):
     source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
-    source = _WARNING_OF_GONE_KEY.sub("if False:", source)
     exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
     return made
 
