@@ -72,9 +72,10 @@ def models(target: Target, as_json: bool) -> None:
 
     `run-1`, `run-2` and so on are the results of the swarm's runs. `sealed` is the newest model
     that the sites have signed, `mean` this node's estimate of the swarm's model, `shared` the last
-    mean of all members, `latest` this node's own model, and `best` the best on its own test data.
-    The others are a history that thins out with age, those that a restore or a peer's model has
-    replaced, and one that teaches absent members' classes.
+    mean of all members, `latest` this node's own model, and `best` the swarm's best while that is
+    served, or else the best on its own test data. The others are a history that thins out with age,
+    those that a restore or a peer's model has replaced, and one that teaches absent members'
+    classes.
     """
     from p2pfl.storage.kept_models import choose_model, warn_of_damage
 
