@@ -326,7 +326,7 @@ def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> 
             f"them, and may have forgotten what they knew; --model {latest.present} takes it"
         )
     best, score = listing.best and listing.best.provenance.score, chosen.score
-    is_ahead = best and score and best.is_comparable(score) and best.beats(score)
-    if best and score and is_ahead and figure_of(best) - figure_of(score) > least_fall(best):
+    is_rival = best and score and best.is_comparable(score) and not score.beats(best)
+    if best and score and is_rival and figure_of(best) - figure_of(score) > least_fall(best):
         notes.append(f"--model best has {best} on this node's test data")
     return notes

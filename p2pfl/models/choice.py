@@ -109,9 +109,10 @@ def judge(members: Collection[Comparison | None], *, was_served: bool) -> Verdic
     return Verdict.AHEAD if was_served or begins else Verdict.UNCLEAR
 
 
-def is_clearly_better(one: Evaluation, other: Evaluation) -> bool:
-    """Whether one member's test rows alone would have the first model served."""
-    return judge([Comparison("", lead=Lead.of(one, other))], was_served=False) is Verdict.AHEAD
+def is_clearly_better(one: Evaluation, other: Evaluation, members: int = 1) -> bool:
+    """Whether the first model would be served if so many members found the same lead."""
+    stated = [Comparison("", lead=Lead.of(one, other))] * members
+    return judge(stated, was_served=False) is Verdict.AHEAD
 
 
 def fits_clearly_worse(one: Evaluation, other: Evaluation) -> bool:

@@ -1,6 +1,6 @@
 """Agrees on one model as the swarm's `best`, and copies it to every member as a seal's model is.
 
-A member offers its own best snapshot once its mean has clearly fallen behind that on its test rows,
+A member offers its own best snapshot once its mean has fallen behind that on its test rows,
 so a swarm that still learns sends nothing. All take the offer, restate it, and compare the model
 with their means (`models/swarm_best.py`). A further offer is made only when that one has lost, and
 when gossip has paid for its bytes. Where several meet, the one that most members serve stays.
@@ -29,6 +29,9 @@ from p2pfl.results.rules.statement import Offer
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components
+
+_MEMBERS_MAX = 4
+"""A member expects at most so many to confirm its lead, which is then one standard error."""
 
 
 class Offers:
@@ -104,11 +107,12 @@ class Offers:
 
     def _is_due(self, candidate: Provenance) -> bool:
         best, found = self._best, self._kept.evaluation
-        is_alone = not self._node.member_record.present
-        is_paid = is_alone or self._sealing.situation.traffic_bytes >= self._bytes_due
+        members = min(1 + len(self._node.member_record.present), _MEMBERS_MAX)
+        is_paid = members == 1 or self._sealing.situation.traffic_bytes >= self._bytes_due
         may_offer = is_paid and best.tells and self._is_current(candidate.age)
-        is_ahead = may_offer and found and best.present and is_clearly_better(found, best.present)
-        return bool(is_ahead) and self._do_all_take_part()
+        if not (may_offer and found and best.present):
+            return False
+        return is_clearly_better(found, best.present, members) and self._do_all_take_part()
 
     def _state_offer(self, model: Checkpoint, made_at: int) -> None:
         of_model = model.provenance

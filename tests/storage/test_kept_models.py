@@ -166,8 +166,8 @@ def test_restore_doubts_a_best_model_that_0_14_may_have_chosen_anew(state):
 @pytest.mark.parametrize(("loss", "is_doubted"), [(5.12, True), (5.5, False)])
 def test_restore_does_not_doubt_a_best_model_with_a_clearly_lower_loss(state, loss, is_doubted):
     disk = Disk(state)
-    disk.add("best", 600, score=Score(0.128, 5.1, 673, test_set=1.0))
-    disk.add("latest", 700, score=Score(0.122, loss, 673, test_set=1.0))
+    disk.add("best", 600, score=Score(0.128, 5.1, 673, test_set=1.0, error=0.08))
+    disk.add("latest", 700, score=Score(0.122, loss, 673, test_set=1.0, error=0.08))
     assert ("may be spoilt" in output("restore", state, "best")) == is_doubted
 
 
