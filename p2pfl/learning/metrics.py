@@ -325,9 +325,9 @@ def _by_row(is_right: NDArray[np.bool_], is_counted: NDArray[np.bool_]) -> NDArr
 
 def _in_units_of(loss: float, of_blocks: list[float]) -> list[float]:
     """Scale the losses of a batch's blocks to its own, which may be a sum over the rows."""
-    known = [one for one in of_blocks if math.isfinite(one)]
-    factor = max(loss * len(known) / sum(known), 1.0) if sum(known) else 1.0
-    return [factor * one for one in of_blocks]
+    total = sum(of_blocks)
+    is_sum = abs(loss - total) < abs(loss - total / len(of_blocks))
+    return [one * len(of_blocks) for one in of_blocks] if is_sum else of_blocks
 
 
 def _has_a_label_each(outputs: NDArray[Any], targets: NDArray[Any], class_axis: int) -> bool:

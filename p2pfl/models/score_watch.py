@@ -2,7 +2,8 @@
 
 Single evaluations are noisy, so only the median of a window counts. A fall is measured from the
 best such median, but from no more than the best model has: by the user's figure, a model may
-rightly give up accuracy. When the test rows change, all figures move as the best model's score does.
+rightly give up accuracy. When the test rows change, all figures move as the best model's score
+does.
 
 A model that learns the classes of other sites has more wrong answers to choose from, so it loses
 some accuracy here. That is no fall while it tells this site's classes apart as well as before.

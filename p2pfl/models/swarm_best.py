@@ -62,8 +62,10 @@ class SwarmBest:
         self._lead: Lead | None = None
         self._test_set = 0.0
         self._is_outdated = self._is_unchecked = False
-        may_change = kept.is_current and node.learner.reload_every_s is not None
-        self._earlier_rows = node.learner.sample_training() if may_change else None
+        self._has_changed, learner = not kept.is_current, node.learner
+        # only rows in memory are copied; those of a `Dataset` would change with it
+        is_needed = kept.is_current and learner.reload_every_s and learner.data_digest
+        self._earlier_rows = learner.sample_training() if is_needed else None
 
     @property
     def tells(self) -> bool:
@@ -73,13 +75,14 @@ class SwarmBest:
     def hold(self, model: Checkpoint | None, *, is_served: bool = False) -> None:
         """Take another model as the swarm's `best`."""
         self.model, self._found, self._lead = model, None, None
-        self._is_unchecked = not self._kept.is_current or self._earlier_rows is not None
+        self._is_unchecked = self._has_changed
         self.verdict = Verdict.AHEAD if is_served else Verdict.UNCLEAR
         self._kept.served = model if is_served else None
 
     def on_new_data(self) -> None:
         """Note that this node's training rows have changed."""
-        self._is_unchecked, self._kept.is_current = True, False
+        self._is_unchecked = self._has_changed = True
+        self._kept.is_current = False
 
     async def score(
         self, present: Evaluation, evaluate: Callable[[Vector], Awaitable[Evaluation | None]]

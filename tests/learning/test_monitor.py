@@ -52,7 +52,7 @@ def test_a_monitor_decides_and_leaves_the_accuracy_no_say_about_chance():
 
 def test_a_monitor_that_names_no_figure_is_a_fault():
     found = evaluation(metrics=top_3, monitor=("top3", "max"))
-    assert "monitor names 'top3', but there are only loss, accuracy and top_3" in found.fault
+    assert "monitor names 'top3', but there are only loss, accuracy, top_3" in found.fault
 
 
 @pytest.mark.parametrize("monitor", ["top_3", ("top_3", "up"), ("top_3",)])

@@ -22,6 +22,8 @@ from torch.nn.functional import (
 )
 
 from p2pfl.errors import TaskError
+from p2pfl.learning.task import build_learner
+from p2pfl.learning.task.task_loader import task_in_memory
 from tests.learning.pytorch.test_learner import delta, learner
 
 RNG = np.random.default_rng(0)
@@ -333,7 +335,16 @@ def test_a_loss_that_cannot_be_probed_keeps_its_scores_with_a_warning(caplog):
 
 
 def test_metrics_that_cannot_be_called_are_not_dropped_in_silence(caplog):
-    scored(SCORES, LABELS, step=lambda m, b: mse_loss(m(b[0]), m(-b[0])), metrics=lambda o, y: {})
+    batches = [{"left": torch.as_tensor(SCORES), "right": -torch.as_tensor(SCORES)}]
+    task = SimpleNamespace(
+        model=lambda: nn.Linear(SCORES.shape[1], 2),
+        train_data=lambda: batches,
+        test_data=lambda: batches,
+        step=lambda m, b: mse_loss(m(b["left"]), m(b["right"])),
+        metrics=lambda o, y: {},
+    )
+    made = build_learner(task_in_memory(task), swarm="s", seed=0)
+    made.evaluate(made.initial())
     assert caplog.text.count("metrics() is not called") == 1
 
 
