@@ -14,7 +14,7 @@ from threading import Thread
 import aiohttp
 import click
 
-from p2pfl.access.following import KeyFollower
+from p2pfl.access.following import OTHER_KEY, KeyFollower
 from p2pfl.cli.access import KEY_FIX, observer_options
 from p2pfl.cli.options import UserPath, interruptible, json_list_option, running_node_argument
 from p2pfl.cli.output import echo, open_in_browser
@@ -29,6 +29,7 @@ from p2pfl.support import system
 from p2pfl.support.text import printable
 
 _TIMEOUT_S = 5.0
+_LOCKED_OUT_FIX = "it gets no page; `p2pfl status` with its state directory says how it stands"
 _OUT_MISSING = (
     "--prometheus in a swarm with a key needs --out FILE: the client certificate for Prometheus "
     "is written there"
@@ -85,14 +86,14 @@ def page(
         raise ConfigError("--prometheus excludes --open and --json; give one of them")
     found = system.run(find_running(which, interfaces, credentials_for(which, **keys)))
     _check_options([one.credentials for one in found], port, prometheus, out)
-    swarms = system.run(_answering(found, is_page_needed=not prometheus))
+    state_dir = state_dir_of_key(which, keys["state_dir"])
+    swarms = system.run(_answering(found, state_dir, is_page_needed=not prometheus))
     if prometheus:
         ((credentials, nodes),) = swarms
         tls = [] if credentials is None else _tls_config(credentials, keys["state_dir"], out)
         echo(_scrape_configs(nodes, tls))
         return
     proxies = [Proxy(credentials, port or 0) if credentials else None for credentials, _ in swarms]
-    state_dir = state_dir_of_key(which, keys["state_dir"])
     pages = [
         proxy.page(answer.address, _current_key(credentials, answer, state_dir))
         if proxy and credentials
@@ -142,6 +143,8 @@ def _current_key(
 
     async def current_key() -> Credentials:
         await follower.renew(swarm)
+        if follower.refusal:
+            raise ConfigError(follower.refusal)
         return follower.credentials
 
     return current_key if first.swarm_key else None
@@ -172,7 +175,7 @@ def _print_pages(
 
 
 async def _answering(
-    found: Sequence[Reached], *, is_page_needed: bool
+    found: Sequence[Reached], state_dir: Path | None, *, is_page_needed: bool
 ) -> list[tuple[Credentials | None, list[StatusReply]]]:
     """Return the nodes that reply, by their credentials, and print an error for each other one.
 
@@ -187,6 +190,11 @@ async def _answering(
                 errors.append(f"{answer}; {KEY_FIX}")
             elif answer.outcome != "node":
                 errors.append(f"{answer}; {answer.fix}")
+            elif (
+                is_page_needed and credentials and await _lacks_key(credentials, answer, state_dir)
+            ):
+                name = printable(answer.text("name") or "")
+                errors.append(f"{name} at {answer.address} {OTHER_KEY}; {_LOCKED_OUT_FIX}")
             elif is_page_needed and await _refuses_page(answer.address, credentials):
                 errors.append(f"{answer.address} has no page: start that node without --no-page")
             else:
@@ -199,6 +207,14 @@ async def _answering(
         # mDNS lists a crashed node for minutes
         echo(f"p2pfl: {error}", err=True)
     return swarms
+
+
+async def _lacks_key(first: Credentials, node: StatusReply, state_dir: Path | None) -> bool:
+    """Whether this device has a later key than `first`, with which the proxy would be refused."""
+    current_key = _current_key(first, node, state_dir)
+    if current_key is None or (latest := await current_key()).tag == first.tag:
+        return False
+    return (await request_statuses([node.address], latest, _TIMEOUT_S))[0].outcome != "node"
 
 
 async def _refuses_page(address: str, credentials: Credentials | None) -> bool:

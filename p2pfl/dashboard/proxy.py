@@ -123,7 +123,9 @@ class Proxy:
                         await response.write(chunk)
         except (aiohttp.ClientError, OSError, ConfigError) as error:
             if not response.prepared:
-                return error_response(HTTPStatus.BAD_GATEWAY, _failure(address, error), _HEADERS)
+                lacks_key = isinstance(error, ConfigError)
+                status = HTTPStatus.FORBIDDEN if lacks_key else HTTPStatus.BAD_GATEWAY
+                return error_response(status, _failure(address, error), _HEADERS)
             abort(request.protocol)
         return response
 

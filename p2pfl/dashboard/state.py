@@ -41,7 +41,7 @@ from p2pfl.core.replication.documents import Document
 from p2pfl.core.wire.messages import Status
 from p2pfl.dashboard import wording
 from p2pfl.dashboard.curves import Curves
-from p2pfl.dashboard.view import LINK_S, listed, number, reports, view
+from p2pfl.dashboard.view import LINK_S, listed, number, reports, swarm_figures, view
 from p2pfl.lan.transport.cache import TTL_FACTOR, Cached
 from p2pfl.ports import Clock, Journal
 from p2pfl.support.text import json_text
@@ -381,7 +381,7 @@ class DashboardState:
             accuracy, loss = number(report["accuracy"]), number(report["loss"])
             if accuracy is not None or loss is not None:
                 self._curves.node(node, now - report["told_ago_s"], accuracy, loss)
-        swarm = status.get("overall")
+        swarm = swarm_figures(status)
         if swarm:
             keys = ("mean_accuracy", "worst_tenth_accuracy", "consensus_distance")
             self._curves.overall(now, *(number(swarm.get(key)) for key in keys))

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from p2pfl.core.replication.status import summary
 from p2pfl.core.wire.messages import Reason, Status
 from p2pfl.support.text import LINE_MAX, one_line, printable
 from p2pfl.support.units import duration_text, list_text, size_text
@@ -279,7 +280,7 @@ def view(
     reported = reports(status)
     members = listed(status, reported)
     shown = node_rows(status, members)
-    figures = status.get("overall")
+    figures = swarm_figures(status)
     unused = {key for key in OPTIONAL if all(node.get(key) in (None, "") for node in shown)}
     return {
         "format": FORMAT,
@@ -308,6 +309,23 @@ def view(
         "replaced": [status["replaced"]["text"]] if status.get("replaced") else [],
         "throttled": list(status.get("throttled") or ()),
     }
+
+
+def swarm_figures(status: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Return the figures of the live nodes; after a run, with its sites that have left since."""
+    figures: Mapping[str, Any] | None = status.get("overall")
+    progress = progress_of(status) or {}
+    if not figures or progress.get("state") != "ended":
+        return figures
+    sites = (progress.get("result") or {}).get("sites", ())
+    rows = [
+        row
+        for row in node_rows(status, listed(status, reports(status)))
+        if row["is_self"]
+        or row["state"] not in _NOT_HERE
+        or (row["state"] == LEFT and row["name"] in sites)
+    ]
+    return {**figures, **summary(rows), "count": figures.get("count")}
 
 
 def _absences(status: Mapping[str, Any]) -> list[str]:

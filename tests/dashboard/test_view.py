@@ -284,3 +284,14 @@ def test_anything_but_a_finite_number_is_none(value: Any) -> None:
     assert json.loads(json.dumps(number(value))) == number(value)
     for form in ("text", "count", "ratio", "number", "seconds", "ago", "bytes"):
         assert format_value(value, form).isprintable()
+
+
+def test_after_the_end_the_mean_keeps_the_nodes_that_have_left() -> None:
+    members = [member(one, name=one, status="dead", left=True) for one in (BORIS, CHLOE)]
+    reports = [report(BORIS, accuracy=0.7), report(CHLOE, accuracy=0.1)]
+    for state, mean in ("training", 0.9), ("ended", 0.8):
+        progress = {"state": state, "result": {"id": "3fa9", "sites": ["laptop", BORIS]}}
+        alone = {"overall": {"count": 1, "mean_accuracy": 0.9}, "progress": progress}
+        seen = FakeDashboard(status(*members, reports=reports, **alone)).view()
+        assert seen["overall"]["mean_accuracy"] == seen["curves"]["overall"][-1][1] == mean
+        assert seen["overall"]["count"] == 1

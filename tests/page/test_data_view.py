@@ -6,7 +6,7 @@ import pytest
 
 from p2pfl.dashboard.server import DATA_VIEW, HEADERS, assets
 from p2pfl.products.tables.analytics.findings import Metrics, Scores
-from tests.page.visit import CONTRASTS, texts, visit
+from tests.page.visit import CONTRASTS, texts, visit, wait
 from tests.products.tables.analytics.published import changed, documents, report_on
 from tests.products.tables.made_up import patients
 from tests.products.tables.media.made_up import HASHED, tickets
@@ -68,7 +68,12 @@ def test_the_data_view_shows_scores_warnings_and_columns_as_text(browser, width,
             page.click("#columns summary")
         edges = "rows => rows.map(row => [...row.cells].map(cell => cell.offsetLeft).join())"
         assert len(set(page.eval_on_selector_all("#columns tr", edges))) == 1, "headers line up"
-        assert page.eval_on_selector("#columns .wide", "box => box.scrollWidth <= box.clientWidth")
+        page.wait_for_selector(
+            "#columns .more-columns", state="visible" if width < 640 else "hidden"
+        )
+        assert page.locator("#columns thead th:visible").count() == 8
+        is_whole = "cells => cells.every(cell => cell.scrollWidth <= cell.clientWidth)"
+        assert page.eval_on_selector_all("#columns tbody th", is_whole)
 
 
 def test_a_column_of_texts_shows_its_counts_and_its_backbone(browser):
@@ -77,3 +82,11 @@ def test_a_column_of_texts_shows_its_counts_and_its_backbone(browser):
         assert texts(page, "#columns .overall td") == ["60", "0%"]
         assert "Embedded by hashed" in page.text_content("#columns")
         assert not re.search("NaN|undefined|null", page.inner_text("main"))
+
+
+def test_no_site_is_called_live_while_the_node_does_not_answer(browser):
+    report = report_on(documents("north", patients(60)))
+    sites = tuple(site.model_copy(update={"is_live": True}) for site in report.sites)
+    with visit(Mocked(browser, report.model_copy(update={"sites": sites})), URL) as page:
+        wait(page, "state", "no answer")
+        assert texts(page, "#overview section td")[-1] == "not known"

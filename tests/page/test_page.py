@@ -410,3 +410,12 @@ def test_ticks_are_few_and_nodes_are_placed_inside_and_apart(browser: Any) -> No
         assert all(abs(p - q) > 1.2 * radius for i, p in enumerate(at) for q in at[:i])
     assert volumes == ["0 B", "999 B", "38.4 kB", "3 TB"]
     assert spans == ["0 s", "4 ms", "2.3 s", "10 min"]
+
+
+def test_the_focus_stays_in_a_row_that_the_sorting_moves(browser: Any) -> None:
+    with Node(view(3)) as node, visit(browser, node.url) as page:
+        page.click("#nodes-head [data-key=accuracy] button")
+        page.get_by_role("button", name="n3", exact=True).focus()
+        node.publish(nodes=[member(0), member(1), member(2, accuracy=0.99)])
+        wait(page, "nodes-body", "0.990")
+        assert names(page)[0] == page.evaluate("document.activeElement.textContent") == "n3"

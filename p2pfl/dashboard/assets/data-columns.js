@@ -1,6 +1,6 @@
 // One card per column: a row for each site and one for all, each with a histogram or its shares.
 
-import { el, named, svg } from "./dom.js";
+import { el, named, svg, tellOfScrolling } from "./dom.js";
 import { isKnown, shortened, write } from "./format.js";
 
 const COLOURED_LEVELS = 6; // data.css has so many colours
@@ -60,13 +60,13 @@ function axis(column, format) {
   return el("div", { class: is_each ? "axis each" : "axis" }, ...shown.map((tick) => el("span", {}, tick)));
 }
 
-// The cells of a table, as [heading, (figures) => content, class]. A phone omits the "minor" ones.
+// The cells of a table, as [heading, (figures) => content, class].
 function numberCells(column) {
   const format = column.kind === "date" ? day : figure;
-  const quantile = (at) => [`${at}%`, ({ quantiles }) => format(quantiles[`p${at}`]), at === 50 ? "" : "minor"];
+  const quantile = (at) => [`${at}%`, ({ quantiles }) => format(quantiles[`p${at}`])];
   const moments = [
-    ["mean", ({ mean }) => figure(mean), "minor"],
-    ["deviation", ({ deviation }) => figure(deviation), "minor"],
+    ["mean", ({ mean }) => figure(mean)],
+    ["deviation", ({ deviation }) => figure(deviation)],
   ];
   return [
     [axis(column, format), (figures) => histogram(column, figures, format), "chart"],
@@ -79,7 +79,6 @@ function levelCells(column) {
   const count = (level, at) => [
     named(shortened(level, 12)),
     ({ counts }) => (counts[at] === null ? "<10" : write.count(counts[at])),
-    at < 2 ? "" : "minor",
   ];
   return [["shares", (figures) => shares(column, figures), "chart text"], ...column.levels.slice(0, 3).map(count)];
 }
@@ -101,13 +100,16 @@ function legend(column) {
 export function siteTable(title, cells, rows) {
   const heads = cells.map(([head, , kind = ""]) => el("th", { scope: "col", class: kind }, head));
   const body = rows.map(([name, value, rowKind]) => {
-    const head = el("th", { scope: "row", "data-key": "name", title: name }, named(name));
+    const head = el("th", { scope: "row", "data-key": "name" }, named(name));
     const data = cells.map(([, content, kind = ""]) => el("td", { class: kind }, content(value)));
     return el("tr", { class: rowKind }, head, ...data);
   });
   const head = el("tr", {}, el("th", { scope: "col", "data-key": "name" }, "site"), ...heads);
   const table = el("table", {}, el("thead", {}, head), el("tbody", {}, ...body));
-  return el("div", { class: "wide", tabindex: 0, role: "region", "aria-label": title }, table);
+  const box = el("div", { class: "wide", tabindex: 0, role: "region", "aria-label": title }, table);
+  const hint = el("p", { class: "soft more-columns", hidden: "" }, "Scroll the table sideways for more columns →");
+  new ResizeObserver(() => tellOfScrolling(box)).observe(box); // also when its card is opened
+  return el("div", {}, box, hint);
 }
 
 // `warned` has the names of the sites that have a warning about this column.

@@ -22,6 +22,7 @@ const NO_SCORES =
 
 let report = null;
 let is_whole = false;
+let is_connected = false;
 const ending = new Ending();
 const links = { stream: null, report: [] };
 
@@ -79,13 +80,14 @@ function scoresAbout([first]) {
   ].join(" ");
 }
 
-function sitesCard(sites) {
+// Only a node that answers knows who is there.
+function sitesCard(sites, is_connected) {
   const sharing = ({ statistics, epsilon, noise }) =>
     statistics === "noised" ? `noised: epsilon ${write.number(epsilon)}, counts ± ${write.count(noise)}` : statistics;
   const cells = [
     ["rows", ({ rows }) => write.count(rows), "text"],
     ["statistics", sharing, "text"],
-    ["now", ({ is_live }) => (is_live ? "live" : "away"), "text"],
+    ["now", ({ is_live }) => (!is_connected ? "not known" : is_live ? "live" : "away"), "text"],
   ];
   const table = siteTable("Sites", cells, sites.map((site) => [site.name, site, ""]));
   return el("section", { class: "card" }, el("h3", {}, "Sites"), table);
@@ -106,6 +108,11 @@ function showColumns() {
   setText(byId("more"), is_whole ? `Show the first ${FIRST_COLUMNS}` : `Show all ${found.length}`);
 }
 
+function showOverview() {
+  const overview = [{ sites: report.sites, is_connected }, ...(report.label ? [withWarned(report.label)] : [])];
+  show("overview", overview, ({ sites, column, warned }) => (sites ? sitesCard(sites, is_connected) : columnCard(column, warned, "label")));
+}
+
 function showReport() {
   setText(byId("swarm"), report.swarm);
   byId("no-sites").hidden = report.sites.length > 0;
@@ -114,8 +121,7 @@ function showReport() {
   show("warnings", report.warnings, warningItem);
   setText(byId("scores-about"), scoresAbout(report.scores));
   show("scores", report.scores, scoreItem);
-  const overview = [{ sites: report.sites }, ...(report.label ? [withWarned(report.label)] : [])];
-  show("overview", overview, ({ sites, column, warned }) => (sites ? sitesCard(sites) : columnCard(column, warned, "label")));
+  showOverview();
   showColumns();
   show("notes", report.notes, (note) => el("p", {}, note));
 }
@@ -125,7 +131,9 @@ function showState(changed) {
   Object.assign(links, changed);
   const [link, why] = links.stream?.[0] === "live" ? links.report : (links.stream ?? links.report);
   if (!link) return;
-  document.querySelector("nav").hidden = link !== "live";
+  is_connected = link === "live";
+  document.querySelector("nav").hidden = !is_connected;
+  if (report) showOverview();
   showConnection(ending.view, link, why);
 }
 

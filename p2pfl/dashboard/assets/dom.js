@@ -42,10 +42,13 @@ export function setSentence(node, text) {
 export function setItems(parent, items, keyOf, make, update = () => {}) {
   const before = (parent.kept ??= new Map());
   parent.kept = new Map(items.map((item) => [keyOf(item), before.get(keyOf(item)) ?? make(item)]));
+  const focused = document.activeElement;
   [...parent.kept.values()].forEach((node, at) => {
     if (parent.children[at] !== node) parent.insertBefore(node, parent.children[at] ?? null);
   });
   while (parent.children.length > parent.kept.size) parent.lastElementChild.remove();
+  // a node that is moved loses the focus
+  if (focused !== document.activeElement && parent.contains(focused)) focused.focus({ preventScroll: true });
   for (const item of items) update(parent.kept.get(keyOf(item)), item);
 }
 
