@@ -168,6 +168,8 @@ OPTIMIZER = "optimizer:"
 """Prefix of the optimizer's moments; large ones are saved at shutdown only."""
 TIED, PROGRESS = "tied", "progress"
 """JSON entries: further names of the model's arrays; the position in the schedule and the data."""
+UNWRAPPED = "unwrapped"
+"""JSON entry: the prefix of each layer inside a wrapper -> that in the user's own module."""
 BLUEPRINT = "blueprint"
 """JSON entry: how a loop's model of transformers is built."""
 PROCESSOR = "processor"
@@ -187,6 +189,20 @@ def pack_json(value: Any) -> Bytes:
 def unpack_json(entry: Bytes) -> Any:
     """Decode what `pack_json` made."""
     return json.loads(entry.tobytes())
+
+
+def own_prefixes(state: State) -> dict[str, str]:
+    """The entry `UNWRAPPED`; empty if the model has no wrapper."""
+    return unpack_json(state[UNWRAPPED]) if UNWRAPPED in state else {}
+
+
+def renamed[T](named: Mapping[str, T], prefixes: Mapping[str, str]) -> dict[str, T]:
+    """The same values, with another prefix for each layer in `prefixes`, such as `body.0.`."""
+    found = {}
+    for name, value in named.items():
+        end = name.rfind(".") + 1
+        found[prefixes.get(name[:end], name[:end]) + name[end:]] = value
+    return found
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,6 +309,7 @@ class Learner(Protocol):
             optimizer (`gossip/rules/update/ceiling.py`); infinite if that has none.
         base_rate: the learning rate that it was given, before any schedule; 0 unless it heeds
             `scale_rate`.
+        why_fixed_rate: names the optimizer or schedule for which `base_rate` is 0, with the reason.
         optimizer_name: its class in torch; members compare their rates only if it is the same.
         has_private: the model has values of its own, so equal weights give unequal models.
         cues: let it end a cycle when a peer calls, and take flows in between two steps. Without
@@ -338,6 +355,7 @@ class Learner(Protocol):
     is_plain_sgd: bool = False
     headroom: float = math.inf
     base_rate: float = 0.0
+    why_fixed_rate: str = ""
     optimizer_name: str = ""
     has_private: bool = False
     cues: Cues | None = None

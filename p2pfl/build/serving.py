@@ -19,7 +19,17 @@ from p2pfl.errors import ConfigError
 from p2pfl.gossip.training.between_cycles import GUEST_SHARE
 from p2pfl.node import Node
 from p2pfl.node.result import Result
-from p2pfl.ports import MODEL, TIED, Checkpoint, Predictor, State, unpack_json, with_prefix
+from p2pfl.ports import (
+    MODEL,
+    TIED,
+    Checkpoint,
+    Predictor,
+    State,
+    own_prefixes,
+    renamed,
+    unpack_json,
+    with_prefix,
+)
 from p2pfl.product_loader import SPEC_FACT
 
 _BY_NAME = "it was asked for by name"
@@ -123,7 +133,8 @@ class Serving:
         arrays = self._arrays(found)
         arrays |= {key: one.copy() for key, one in self._frozen.items() if key not in arrays}
         tied = unpack_json(found.learner[TIED]) if TIED in found.learner else {}
-        return arrays | {key: arrays[first] for key, first in tied.items() if first in arrays}
+        arrays |= {key: arrays[first] for key, first in tied.items() if first in arrays}
+        return renamed(arrays, own_prefixes(found.learner))
 
     @cached_property
     def _frozen(self) -> State:

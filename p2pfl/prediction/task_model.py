@@ -14,7 +14,7 @@ import numpy as np
 
 from p2pfl.core.generations import steps_of
 from p2pfl.core.parameters import Layout, is_finite
-from p2pfl.core.parameters.parameters import as_metadata, names_in
+from p2pfl.core.parameters.parameters import SQRT, as_metadata, names_in
 from p2pfl.core.parameters.sparse import densified
 from p2pfl.errors import ConfigError, StateError, TaskError
 from p2pfl.learning.data.data import NO_SAMPLES, Schema
@@ -23,7 +23,16 @@ from p2pfl.learning.task import Task, find_task
 from p2pfl.learning.task.factory import is_estimator, prepare_without_data
 from p2pfl.learning.task.predicting import with_preparation
 from p2pfl.learning.task.task_loader import task_in_memory
-from p2pfl.ports import Learner, Predictor
+from p2pfl.ports import (
+    MODEL,
+    TIED,
+    Learner,
+    Predictor,
+    own_prefixes,
+    renamed,
+    unpack_json,
+    with_prefix,
+)
 from p2pfl.prediction.following import POLL_S, Following, Served, ServedChoice, id_of
 from p2pfl.product_loader import SPEC_FACT
 from p2pfl.saved_models import read_model
@@ -133,14 +142,16 @@ class _Builder:
             self._build(saved)
             self._digest = digest
         try:
-            weights = self._layout.flatten(saved.arrays)
             arrays = densified(saved.arrays)
+            wrapped = renamed(arrays, self._wrapped)
+            # the vector is only checked, so a variance may stand for its root
+            weights = self._layout.flatten(wrapped | {n + SQRT: a for n, a in wrapped.items()})
         except (ValueError, KeyError) as error:
             raise StateError(f"{self._path} is damaged: {error}") from None
         if not is_finite(weights):
             raise StateError(f"{self._path} is damaged: it has weights that are not finite")
         content = b"".join(np.ascontiguousarray(arrays[name]).data for name in sorted(arrays))
-        predictor = self._make(arrays)
+        predictor = self._make(wrapped)
         self._check_whole(saved, predictor)
         return Served(predictor, saved, id_of(saved, content))
 
@@ -148,10 +159,15 @@ class _Builder:
         """The task rebuilds a constant buffer, but would leave a local layer untrained."""
         if not (lacking := saved.about.get(LACKS_LOCAL)) or predictor.module is None:
             return
-        trained = [name for name, _ in predictor.module.named_parameters()]
-        trained += [
-            name for name, _ in predictor.module.named_buffers() if ".running_" in f".{name}"
-        ]
+        from p2pfl.learning.pytorch.tensors import named_layers
+
+        tensors = {
+            prefix + name: None
+            for prefix, layer in named_layers(predictor.module)
+            for name in (*layer._parameters, *layer._buffers)
+            if name in layer._parameters or name.startswith("running_")
+        }
+        trained = [*renamed(tensors, self._own), *tensors]
         if name := next((one for one in trained if json.dumps(one) in lacking), None):
             raise ConfigError(
                 f"{self._path} lacks '{name}', which is local and has stayed on its device; "
@@ -177,9 +193,11 @@ class _Builder:
             except KeyError:
                 raise self._mismatch("it has other weights") from None
         learner = parts.learner(NO_SAMPLES, 0, parts.model)
-        self._check(learner, saved)
+        own = own_prefixes(learner.state())
+        wrapped = {prefix: within for within, prefix in reversed(own.items())}
+        self._check(learner, replace(saved, arrays=renamed(saved.arrays, wrapped)))
         assert learner.predictor is not None
-        self._layout = learner.layout
+        self._layout, self._own, self._wrapped = learner.layout, own, wrapped
         self._make = partial(with_preparation, task, parts.schema, learner.predictor)
 
     def _check(self, learner: Learner, saved: SavedModel) -> None:
@@ -191,13 +209,20 @@ class _Builder:
         if layout.digest == about["layout"]:
             return
         facts = as_metadata(layout.facts)
-        for key in (*facts, "preprocessing"):
+        for key in (*facts, "preprocessing", "frozen_base"):
             if facts.get(key) != about.get(key):
                 raise self._mismatch(f"'{key.replace('_', ' ')}' differs")
         for entry in layout.entries:
-            if getattr(saved.arrays.get(entry.name), "shape", None) != entry.shape:
-                raise self._mismatch(f"that has no '{entry.name}' of shape {entry.shape}")
-        raise self._mismatch("that has further weights")
+            name = entry.name.removesuffix(SQRT)
+            if getattr(saved.arrays.get(name), "shape", None) != entry.shape:
+                raise self._mismatch(f"that has no '{name}' of shape {entry.shape}")
+        # the digests also differ if only the wrappers around the two models do
+        state = learner.state()
+        known = {entry.name.removesuffix(SQRT) for entry in layout.entries}
+        known |= {*densified(with_prefix(state, MODEL) | dict(learner.frozen()))}
+        known |= {*(unpack_json(state[TIED]) if TIED in state else ())}
+        if densified(saved.arrays).keys() - known:
+            raise self._mismatch("that has further weights")
 
     def _mismatch(self, why: str) -> TaskError:
         return TaskError(

@@ -15,7 +15,16 @@ import numpy as np
 
 from p2pfl.core.parameters.sparse import densified
 from p2pfl.errors import ConfigError
-from p2pfl.ports import MODEL, TIED, Checkpoint, State, unpack_json, with_prefix
+from p2pfl.ports import (
+    MODEL,
+    TIED,
+    Checkpoint,
+    State,
+    own_prefixes,
+    renamed,
+    unpack_json,
+    with_prefix,
+)
 from p2pfl.storage import privacy_mark, provenance_text, sealed_arrays
 from p2pfl.storage.checkpoint_file import (
     FROZEN,
@@ -129,7 +138,7 @@ def write_provenance(folder: Path, found: CheckpointFile) -> None:
 
 
 def whole_model(state_dir: Path, found: CheckpointFile) -> State:
-    """Return the shared, private, frozen and tied arrays of a model, by name.
+    """Return the shared, private, frozen and tied arrays of a model, by the module's own keys.
 
     Raises:
         OSError, StateError: the frozen arrays cannot be read.
@@ -149,7 +158,8 @@ def whole_model(state_dir: Path, found: CheckpointFile) -> State:
             log.warning("the frozen base (%s) is left out: load the file with strict=False", base)
     arrays = densified(arrays)
     tied = unpack_json(state[TIED]) if TIED in state else {}
-    return arrays | {name: arrays[first] for name, first in tied.items() if first in arrays}
+    arrays |= {name: arrays[first] for name, first in tied.items() if first in arrays}
+    return renamed(arrays, own_prefixes(state))
 
 
 def _write_npz(file: BinaryIO, arrays: State, about: Mapping[str, str]) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.ports import MODEL, State, with_prefix
+from p2pfl.ports import MODEL, State, own_prefixes, renamed, with_prefix
 from p2pfl.storage import checkpoint_file, sealed_arrays, state_files
 from p2pfl.storage.checkpoint_file import METADATA, CheckpointFile
 from p2pfl.storage.kept_models import choose_model
@@ -66,6 +66,7 @@ def read_stored(path: Path, choice: str | None = None, *, saves_first: bool = Tr
 
 def _of_checkpoint(found: CheckpointFile) -> tuple[State, Mapping[str, str]]:
     arrays = found.layout.arrays(found.saved.weights) | with_prefix(found.saved.learner, MODEL)
+    arrays = renamed(arrays, own_prefixes(found.saved.learner))
     return arrays, {**found.about, **sealed_arrays.entries(found)}
 
 

@@ -15,7 +15,7 @@ from pydantic import NonNegativeInt, TypeAdapter, ValidationError
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.parameters import SQRT
 from p2pfl.errors import StateError
-from p2pfl.ports import State
+from p2pfl.ports import State, own_prefixes, renamed
 from p2pfl.storage.checkpoint_file import CheckpointFile
 
 KEY = "sealed_arrays"
@@ -33,7 +33,7 @@ def entries(found: CheckpointFile) -> dict[str, str]:
         roots = view.ravel()
         lost = np.flatnonzero(_bits_differ(roots)) if name.endswith(SQRT) else ()
         listed[name] = {int(at): float(roots[at]) for at in lost}
-    return {KEY: json.dumps(listed)}
+    return {KEY: json.dumps(renamed(listed, own_prefixes(found.saved.learner)))}
 
 
 def decode(text: str, arrays: State) -> dict[str, Vector]:

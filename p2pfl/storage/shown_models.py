@@ -21,7 +21,7 @@ from p2pfl.core.results.listing import Listed, Listing
 from p2pfl.core.results.node_state import NodeState
 from p2pfl.core.results.provenance import BEST, LATEST, Provenance
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.ports import MODEL, TIED, Checkpoint
+from p2pfl.ports import MODEL, TIED, UNWRAPPED, Checkpoint, own_prefixes, renamed
 from p2pfl.storage import checkpoint_file, privacy_mark, provenance_text
 from p2pfl.storage.checkpoint_file import KEPT_AS, LACKS_LOCAL, MODELS, NEWEST, CheckpointFile
 from p2pfl.storage.kept_models import list_models
@@ -155,13 +155,14 @@ class ShownModels:
 def _outgoing(found: CheckpointFile, listed: Listed, name: str, *, is_table: bool) -> ShownModel:
     saved = found.saved
     local = {key: array for key, array in saved.learner.items() if key.startswith(MODEL)}
-    sent = {key: array for key, array in saved.learner.items() if key == TIED}
+    sent = {key: array for key, array in saved.learner.items() if key in (TIED, UNWRAPPED)}
     if is_table:  # a table's entries only say how its numbers are written
         sent, local = sent | local, {}
     counts = saved.age, saved.own_steps, saved.cycles
     weights = saved.as_model(name).weights
     model = Checkpoint(weights, None, None, *counts, learner=sent, provenance=listed.provenance)
-    names = [key.removeprefix(MODEL) for key in local if not key.endswith(_BATCH_COUNTER)]
+    lacking = (key.removeprefix(MODEL) for key in local if not key.endswith(_BATCH_COUNTER))
+    names = list(renamed(dict.fromkeys(lacking), own_prefixes(sent)))
     more = {} if listed.reason == LATEST else {KEPT_AS: listed.reason}
     if names:
         more[LACKS_LOCAL] = json.dumps(names)

@@ -22,7 +22,7 @@ import numpy as np
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.learning.pytorch.arrays import from_arrays
 from p2pfl.learning.pytorch.published import cached_revisions, digest_of, load_published
-from p2pfl.learning.pytorch.tensors import named_layers
+from p2pfl.learning.pytorch.tensors import named_layers, unwrapped_prefixes
 from p2pfl.learning.pytorch.weights import FROZEN_BYTES_MAX
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import BLUEPRINT, PROCESSOR, State, pack_json, unpack_json, with_prefix
@@ -59,7 +59,7 @@ class Blueprint:
         is_left_out = 4 * frozen_size > FROZEN_BYTES_MAX
         self._fixed = {
             "version": _VERSION,
-            "prefix": prefix,
+            "prefix": unwrapped_prefixes(module).get(prefix, prefix),
             "class": type(base).__name__,
             "name": name,
             "dtype": str(base.dtype).removeprefix("torch."),

@@ -21,7 +21,7 @@ def check_single_process(module: nn.Module) -> None:
     """Check that no other rank holds a replica or a shard of this module.
 
     Raises:
-        ConfigError: one does.
+        ConfigError: one does, or FSDP has wrapped it.
     """
     if not (torch.distributed.is_available() and torch.distributed.is_initialized()):
         return
@@ -30,6 +30,11 @@ def check_single_process(module: nn.Module) -> None:
         raise ConfigError(
             f"the model is trained by {ranks} processes (DDP or FSDP), and mixed weights would "
             "reach only one; leave the wrapper out and run a node per GPU, each with its own name"
+        )
+    if _is_sharded(module):
+        raise ConfigError(
+            "FSDP replaces the model's parameters with shards, so no export would fit it; one "
+            "process needs no FSDP, so leave it out"
         )
 
 

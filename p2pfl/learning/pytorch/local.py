@@ -17,7 +17,7 @@ from p2pfl.errors import StateError
 from p2pfl.learning.pytorch.arrays import copied_arrays, from_arrays
 from p2pfl.learning.pytorch.frozen import FrozenWatch
 from p2pfl.learning.pytorch.tensors import NamedTensors, abbreviated
-from p2pfl.ports import MODEL, PROGRESS, TIED, State, pack_json, unpack_json, with_prefix
+from p2pfl.ports import MODEL, PROGRESS, TIED, UNWRAPPED, State, pack_json, unpack_json, with_prefix
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +73,8 @@ class LocalTensors:
             state[RESHAPED] = pack_json(reshaped)
         if self._tensors.tied:
             state[TIED] = pack_json(self._tensors.tied)
+        if self._tensors.unwrapped:
+            state[UNWRAPPED] = pack_json(self._tensors.unwrapped)
         return state
 
     def restore(self, state: State) -> None:

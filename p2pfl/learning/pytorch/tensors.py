@@ -12,6 +12,15 @@ from torch import Tensor, nn
 from p2pfl.learning.pytorch.arrays import converted, is_dense, overwrite
 
 _COMPILED = re.compile(r"(?<![^.])_orig_mod\.")
+_WRAPPERS = {
+    "OptimizedModule": ("_orig_mod",),
+    "DataParallel": ("module",),
+    "DistributedDataParallel": ("module",),
+    "ActivationWrapper": ("_checkpoint_wrapped_module",),
+    "_FabricModule": ("_forward_module", "_original_module"),
+}
+"""Classes of torch and Fabric that only change how a module runs, with the attributes that hold it.
+They go by name, since importing them takes seconds. Accelerate uses those of torch."""
 _NAMES_SHOWN = 4
 
 
@@ -21,6 +30,7 @@ class NamedTensors:
     Attributes:
         places: name -> (layer, attribute).
         tied: further name -> first name of a tensor.
+        unwrapped: see `unwrapped_prefixes`.
         fault: says what `refresh` could not follow; empty if there is nothing.
         unshared: likewise, for a change that does no harm without peers.
     """
@@ -30,6 +40,7 @@ class NamedTensors:
         self._layers = dict(module.named_modules())
         self._identities = _identities(self._layers.values())
         self.places, self.tied = _find_tensors(module)
+        self.unwrapped = unwrapped_prefixes(module)
         self.fault = self.unshared = ""
         self._pinned: dict[str, Tensor] = {}
 
@@ -131,6 +142,25 @@ def named_layers(module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
     """Yield each layer with the prefix of its tensors' names, such as `body.0.`."""
     for path, layer in module.named_modules(remove_duplicate=False):
         yield _COMPILED.sub("", f"{path}." if path else ""), layer
+
+
+def unwrapped_prefixes(module: nn.Module) -> dict[str, str]:
+    """For each layer whose prefix in `named_layers` shows a wrapper, the prefix without any.
+
+    Checkpoints and peers know the tensors by the former, and the user's module by the latter.
+    """
+    layers = dict(module.named_modules(remove_duplicate=False))
+    own, found = {"": ""}, {}
+    for path, layer in list(layers.items())[1:]:
+        parent, _, child = path.rpartition(".")
+        own[path] = own[parent] + ("" if child in _holders(layers[parent]) else f"{child}.")
+        if (prefix := _COMPILED.sub("", f"{path}.")) != own[path] and not _holders(layer):
+            found[prefix] = own[path]
+    return found
+
+
+def _holders(layer: nn.Module) -> list[str]:
+    return [name for kind in type(layer).__mro__ for name in _WRAPPERS.get(kind.__name__, ())]
 
 
 def placement(tensors: Iterable[Tensor]) -> list[tuple[torch.device, torch.dtype]]:
