@@ -46,7 +46,7 @@ def checked_data(
     Raises:
         TaskError: naming which of the two, the value and the bound; rows count from 0.
     """
-    checked = tuple(_numbers(a, where, n) for a, n in zip((x, y), names, strict=True))
+    checked = tuple(as_numbers(a, where, n) for a, n in zip((x, y), names, strict=True))
     rows = tuple(len(a) for a in checked)
     if rows[0] != rows[1]:
         raise TaskError(
@@ -144,11 +144,12 @@ def _table(table: Any, where: str, name: str) -> NDArray[np.float32]:
                 f"{where}: {what} is not numeric ({error}); drop it, or encode it with "
                 "pandas.get_dummies (with privacy, also list the result: columns = [...])"
             ) from None
-        columns.append(_numbers(values, where, what))
+        columns.append(as_numbers(values, where, what))
     return np.array(columns, np.float32).T.copy()
 
 
-def _numbers(values: Any, where: str, name: str) -> NDArray[Any]:
+def as_numbers(values: Any, where: str, name: str) -> NDArray[Any]:
+    """Convert x or y as `checked_data` says; a pandas table becomes float32."""
     if hasattr(values, "columns") and hasattr(values, "items"):
         is_label_column = name == "y" and len(values.columns) == 1
         values = values.iloc[:, 0] if is_label_column else _table(values, where, name)

@@ -1,22 +1,24 @@
 """The model that is served, and its replacement when its source changes.
 
 Only files are watched, so a running node is asked to save only at the start. A source that cannot
-be read leaves the previous model in service.
+be read leaves the previous model in service, and is tried again until it can.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import blake2b
 from pathlib import Path
 
-from p2pfl.errors import P2pflError
+from p2pfl.errors import P2pflError, StateError
+from p2pfl.learning.user_code import user_errors
 from p2pfl.saved_models import read_model
-from p2pfl.storage.checkpoint_file import MODELS
+from p2pfl.storage.checkpoint_file import MODELS, PREVIOUS
 from p2pfl.storage.identity import JOURNAL, QUESTIONS, is_in_use
 from p2pfl.storage.kept_models import list_models
 from p2pfl.storage.model_file import SavedModel
@@ -25,6 +27,8 @@ from p2pfl.storage.provenance_text import MODEL_ID
 log = logging.getLogger(__name__)
 
 POLL_S = 2.0
+_RETRY_MAX_S = 60.0
+"""Pauses grow up to this while the same files fail, since each attempt may build a model."""
 _ID_BYTES = 6
 
 
@@ -68,18 +72,25 @@ class Following[P]:
         self._choose = choose
         self._make = make
         self._stamps = None if first else _stamps(path)
+        self._changed_at, self._retry_at = time.monotonic(), 0.0
         self._failure = ""
         self.model = make(first or read_model(path, choose()))
 
     def refresh(self) -> bool:
-        """Read the source again if its files have changed; return whether the model has. Blocks."""
-        stamps = _stamps(self._path)
-        if stamps == self._stamps:
+        """Read the source unless it is as last read; return whether the model is new. Blocks."""
+        stamps, now = _stamps(self._path), time.monotonic()
+        if stamps != self._stamps:
+            self._stamps, self._changed_at = stamps, now
+        elif not self._failure or now < self._retry_at:
             return False
-        self._stamps = stamps
         try:
-            model = self._make(read_model(self._path, self._choose(), saves_first=False))
-        except (P2pflError, OSError, MemoryError) as error:
+            with user_errors(f"reading {self._path}"):
+                saved = read_model(self._path, self._choose(), saves_first=False)
+                if saved.chosen is not None and saved.chosen.path.name == PREVIOUS:
+                    raise StateError(f"the newest checkpoint of {self._path} cannot be read")
+                model = self._make(saved)
+        except P2pflError as error:
+            self._retry_at = now + min(now - self._changed_at, _RETRY_MAX_S) - POLL_S
             if str(error) != self._failure:
                 log.warning("model %s stays in service: %s", self.model.id, error)
             self._failure = str(error)

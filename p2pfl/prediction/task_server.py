@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
+import sys
 from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import is_dataclass
 from http import HTTPStatus
 from typing import Any
 
@@ -21,9 +25,10 @@ from p2pfl.prediction.task_model import age_of
 OUTPUTS_MAX = 5_000_000
 """Numbers in an answer; a language model gives many thousands for each token."""
 
+_FLOAT_MAX = sys.float_info.max
 _FORM = 'expected a list of samples, or {"name": [...], ...} with such a list for each input'
 
-type Batch = list[Any] | dict[str, list[Any]]
+type Batch = list[Any] | dict[str, Any]
 
 
 class TaskServer(Server[Predictor]):
@@ -36,14 +41,9 @@ class TaskServer(Server[Predictor]):
     def _answer(self, model: Served[Predictor], request: web.Request, body: bytes) -> web.Response:
         try:
             batch, rows = _read(body)
-            outputs = _predict(model.predictor, _first_sample(batch))
-            if rows * _size(outputs) > OUTPUTS_MAX:
-                raise TaskError(
-                    f"the answer would have {rows * _size(outputs):,} numbers, at most "
-                    f"{OUTPUTS_MAX:,} fit; send fewer samples"
-                )
-            if rows > 1:
-                outputs = _predict(model.predictor, batch)
+            _check_size(_expected_size(model.predictor, batch, rows))
+            outputs = _predict(model.predictor, batch)
+            _check_size(_size(outputs))
         except ConfigError as error:
             return error_response(HTTPStatus.BAD_REQUEST, str(error), model)
         answer = {"model": model.id, "outputs": _plain(outputs)}
@@ -57,38 +57,57 @@ def _read(body: bytes) -> tuple[Batch, int]:
     except (ValueError, RecursionError) as error:
         raise TaskError(f"the body is not JSON: {error}; {_FORM}") from None
     inputs = list(batch.values()) if isinstance(batch, dict) else [batch]
-    if not (inputs and all(isinstance(one, list) and one for one in inputs)):
+    if not (isinstance(batch, dict | list) and any(one != [] for one in inputs)):
         raise TaskError(f"the body has no samples; {_FORM}")
-    if len(lengths := sorted({len(one) for one in inputs})) > 1:
-        raise TaskError(f"the inputs have {lengths[0]} to {lengths[-1]} samples, expected as many")
-    if lengths[0] > ROWS_MAX:
-        raise TaskError(f"the request has {lengths[0]:,} samples, at most {ROWS_MAX:,} fit")
+    inputs = [one if isinstance(one, list) else [one] for one in inputs]
+    if (rows := max(map(len, inputs))) > ROWS_MAX:
+        raise TaskError(f"the request has {rows:,} samples, at most {ROWS_MAX:,} fit")
     for one in inputs:
         _check_values(one)
-    return batch, lengths[0]
+    return batch, rows
 
 
-def _check_values(samples: list[Any]) -> None:
-    if all(isinstance(one, str) for one in samples):
+def _check_values(values: list[Any]) -> None:
+    """Texts and numbers do not mix, or numpy would allot one long text to every value."""
+    if all(isinstance(one, str) for one in values):
         return
-    try:
-        array = np.array(samples, object)  # or one long text would be allotted to every value
-        if not all(isinstance(one, int | float) for one in array.ravel()):
-            raise TypeError
-        is_valid = bool(np.isfinite(array.astype(float)).all())
-    except TypeError, ValueError, OverflowError:
-        is_valid = False
-    if not is_valid:
-        raise TaskError("the samples of an input must be texts, or finite numbers of one shape")
+    while values:
+        leaves = (one for one in values if not isinstance(one, list))
+        if not all(isinstance(one, int | float) and abs(one) <= _FLOAT_MAX for one in leaves):
+            raise TaskError("the samples of an input must be texts, or finite numbers")
+        values = [item for one in values if isinstance(one, list) for item in one]
 
 
-def _first_sample(batch: Batch) -> Batch:
-    return batch[:1] if isinstance(batch, list) else {key: one[:1] for key, one in batch.items()}
+def _expected_size(predictor: Predictor, batch: Batch, rows: int) -> int:
+    """Extrapolate the answer's size from two small batches, before a large one fills the memory.
+
+    It is 0 if the model refuses those, since that says nothing about the whole batch.
+    """
+
+    def first(samples: Any, count: int) -> Any:
+        if isinstance(samples, dict):
+            return {key: first(one, count) for key, one in samples.items()}
+        return samples[:count] if isinstance(samples, list) and len(samples) == rows else samples
+
+    with suppress(ConfigError):
+        if rows > 3:
+            two, three = (_size(_predict(predictor, first(batch, count))) for count in (2, 3))
+            return two + (three - two) * (rows - 2)
+    return 0
+
+
+def _check_size(numbers: int) -> None:
+    if numbers > OUTPUTS_MAX:
+        raise TaskError(
+            f"the answer would have {numbers:,} numbers, at most {OUTPUTS_MAX:,} fit; send fewer "
+            "samples"
+        )
 
 
 def _predict(predictor: Predictor, batch: Batch) -> Any:
     with user_errors(f"the model refuses these samples{_hint(batch)}"), np.errstate(all="ignore"):
-        return predictor.predict(batch)
+        outputs = predictor.predict(batch)
+    return vars(outputs) if is_dataclass(outputs) else outputs
 
 
 def _hint(batch: Batch) -> str:
@@ -101,7 +120,7 @@ def _hint(batch: Batch) -> str:
 def _size(outputs: Any) -> int:
     if isinstance(outputs, Mapping | list | tuple):
         return sum(map(_size, outputs.values() if isinstance(outputs, Mapping) else outputs))
-    return int(getattr(outputs, "size", 1))
+    return math.prod(getattr(outputs, "shape", ()))
 
 
 def _plain(outputs: Any) -> Any:

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from dataclasses import make_dataclass
 from types import SimpleNamespace
 
 import aiohttp
@@ -12,10 +13,13 @@ import pytest
 import p2pfl
 from p2pfl.errors import CodeError, ConfigError, TaskError
 from p2pfl.learning.numpy_learner import MLP
+from p2pfl.ports import Predictor
 from p2pfl.prediction import task_model, task_server
+from p2pfl.prediction.following import Served
 from p2pfl.prediction.server import MODEL_HEADER
 from p2pfl.prediction.task_server import TaskServer
 from p2pfl.saved_models import read_model
+from p2pfl.storage import checkpoint_file
 from p2pfl.storage.export import export
 
 X = np.random.default_rng(0).normal(size=(60, 3)).astype(np.float32)
@@ -124,6 +128,54 @@ async def test_columns_are_found_by_name_and_scaled(tmp_path):
         model.predict(rows[["c", "a"]])
 
 
+@pytest.mark.slow
+async def test_a_frame_and_a_row_are_converted_as_in_training(tmp_path):
+    import pandas as pd
+
+    torch = pytest.importorskip("torch", reason="torch is missing")
+    rows = pd.DataFrame({"a": range(60), "b": X[:, 0] > 0, "c": pd.array(range(60, 0, -1))})
+    data = rows, X.argmax(1)
+    task = SimpleNamespace(model=lambda: torch.nn.Linear(3, 3), train_data=data, test_data=data)
+    model, turned = await train(task, tmp_path), rows[["c", "b", "a"]].assign(note="text")
+    expected = model.predict(rows.to_numpy(float))
+    np.testing.assert_array_equal(model.predict(turned), expected)
+    for one in (turned.iloc[7], turned.iloc[7].to_dict()):
+        np.testing.assert_allclose(model.predict(one), expected[7:8], 1e-5)
+    np.testing.assert_array_equal(model.predict(**rows.to_dict("list")), expected)
+    assert model.predict(turned[:0]).shape == (0, 3)
+    for bad, said in [
+        (rows.rename(columns=str.upper), "lack the column 'a'"),
+        (rows.iloc[0].rename(str.upper), "lack the column 'a'"),
+        (rows[["a", "a", "b", "c"]], "several columns 'a'"),
+        (rows.assign(b="yes"), "column 'b' of the rows is not numeric"),
+        (rows.assign(c=np.nan), "column 'c' of the rows has NaN"),
+    ]:
+        with pytest.raises(TaskError, match=said):
+            model.predict(bad)
+
+
+@pytest.mark.parametrize("fault", [OSError("no handles"), KeyError("a bug"), "previous"])
+async def test_a_read_that_has_failed_is_repeated(trained, monkeypatch, fault):
+    task, state, _ = trained
+    source = task_model.follow_task(state, "latest", str(task), read_model(state), allow_code=True)
+    source.refresh()
+    await train(task, state, 4)
+    read = checkpoint_file.read
+
+    def failing(path, **options):
+        if fault != "previous":
+            raise fault
+        if path.name == checkpoint_file.NEWEST:
+            raise OSError("no handles")
+        return read(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint_file, "read", failing)
+        assert not source.refresh()
+    assert source.refresh()
+    assert source.model.id == p2pfl.load(state, "latest", task=task).id
+
+
 @asynccontextmanager
 async def client_of(state):
     source = task_model.follow_task(state, None, None, read_model(state), allow_code=True)
@@ -150,12 +202,13 @@ async def test_a_bad_request_gets_a_sentence(trained, monkeypatch):
         "a,b\n1,2": "not JSON",
         "[" * 100_000: "not JSON",
         "[]": "no samples",
-        '{"x": 3}': "no samples",
-        '{"x": [1], "y": [1, 2]}': "1 to 2 samples",
-        "[[1, 2, 3], [1]]": "of one shape",
+        '{"x": []}': "no samples",
+        '{"x": [1], "y": [1, 2]}': "the model refuses",
+        "[[1, 2, 3], [1]]": "the model refuses",
+        '[[1, "2", 3]]': "texts, or finite numbers",
         "[[1, null, 3]]": "finite numbers",
         "[[1, NaN, 3]]": "finite numbers",
-        "[" * 80 + "1" + "]" * 80: "finite numbers",
+        "[" * 80 + "1" + "]" * 80: "the model refuses",
         "[[1, 2]]": "the model refuses these samples: ",
         "[1, 2, 3]": "send a single one as [[...]]",
         '{"x": [[1, 2, 3]]}': "send the list alone",
@@ -171,3 +224,24 @@ async def test_a_bad_request_gets_a_sentence(trained, monkeypatch):
     for said, (status, error) in zip(bodies.values(), answers, strict=True):
         assert status == 400
         assert said in error
+
+
+def needs_four(batch):
+    return np.reshape(batch, (4, 2))
+
+
+@pytest.mark.parametrize(
+    ("predict", "batch", "outputs"),
+    [
+        (needs_four, [[1, 2]] * 4, [[1, 2]] * 4),
+        (lambda batch: list(map(sum, batch)), [[1, 2], [3]], [3, 3]),
+        (lambda batch: np.ones(8, int), [[1]] * 50, [1] * 8),
+        (lambda batch: np.add(batch["x"], batch["by"]), {"x": [1] * 5, "by": 2}, [3] * 5),
+        (lambda batch: make_dataclass("Out", ["y"])(np.array(batch)), [1], {"y": [1]}),
+    ],
+)
+def test_the_server_answers_whatever_the_model_does(predict, batch, outputs, monkeypatch):
+    monkeypatch.setattr(task_server, "OUTPUTS_MAX", 10)
+    model = Served(Predictor(None, predict), None, "id")
+    answer = TaskServer(None, 10**6)._answer(model, None, json.dumps(batch).encode())
+    assert json.loads(answer.body) == {"model": "id", "outputs": outputs}

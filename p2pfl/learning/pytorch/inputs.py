@@ -1,7 +1,7 @@
 """Calls a module on an application's inputs, which have the forms of a batch without its targets.
 
 Two forms do not say what they mean. A tuple of arrays may be several arguments, the rows of one,
-or one argument. A list of whole numbers may be indices, or features as JSON writes them. The module
+or one argument. Whole numbers in a list or a data frame may be indices or features. The module
 decides: the first reading that it accepts counts.
 """
 
@@ -65,14 +65,14 @@ def _readings(value: Any) -> list[Any]:
     is_plain = type(value) in (list, tuple)
     if not (is_plain or hasattr(value, "__array__")):
         return [value]
-    found = []
+    found, is_frame = [], hasattr(value, "iloc")
     try:
         array = np.asarray(value)
     except ValueError:  # its items have unequal shapes
         array = np.asarray(None)
     if array.dtype.kind in "biuf":
         found = _readings(as_tensor(array))
-        if is_plain and array.dtype.kind != "f":
+        if (is_plain or is_frame) and array.dtype.kind != "f":
             found.append(found[0].float())
     if is_plain and _has_arrays(value):
         found.append(type(value)(_readings(item)[0] for item in value))
