@@ -49,7 +49,8 @@ def rate(target: Target, value: float, as_json: bool, quiet: bool) -> None:
     schedule goes on from where it is, and scales the new rate. A private node follows, and its
     guarantee stays the same.
 
-    A training loop, a scikit-learn estimator and a task's own learner keep their rates.
+    A training loop, a scikit-learn estimator and a task's own learner keep their rates. So does an
+    optimizer or a schedule that would not follow rightly. The command fails if nobody follows.
     """
     from p2pfl.storage.state_files import RATE_REQUEST
 
@@ -73,7 +74,11 @@ def _outcome(answer: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _doubts(answer: Mapping[str, Any]) -> Iterator[str]:
-    if names := list_text(answer["keeping_own"], 20):
+    others = list(answer["keeping_own"])
+    if why := answer.get("why_own"):  # a desk may have asked an earlier release
+        others.remove(answer["name"])
+        yield f"it has no effect at {answer['name']}, since {why}"
+    if names := list_text(others, 20):
         yield f"it has no effect at {names}; `p2pfl status` of that member says why"
     if not answer["rate"]:  # whoever cannot follow has its own rate anyway
         answer = {**answer, "unable": []}

@@ -10,11 +10,13 @@ from p2pfl.fleet.authority import Refusals, refusal, save_decision
 from p2pfl.node.members.reach import wait_for_peers
 from p2pfl.node.members.swarm_rate import FACTOR_MAX
 from p2pfl.support.text import one_line
+from p2pfl.support.units import list_text
 
 if TYPE_CHECKING:
     from p2pfl.node.node import Node
 
 _BY_HAND = "restart each node with another --learning-rate"
+_ASK = "`p2pfl status` of a member says why"
 _REFUSALS = Refusals(
     study="all sites of a study have approved how they train; write a new study",
     robust=f"in robust mode no node takes a setting from another; {_BY_HAND}",
@@ -31,7 +33,7 @@ async def set_rate(node: Node, rate: float, *, is_study: bool) -> dict[str, Any]
         rate: 0 gives each member its own rate back.
 
     Raises:
-        ConfigError: the rate cannot be set, or a later decision has overruled it.
+        ConfigError: the rate cannot be set, nobody follows it, or a later decision overrules it.
     """
     texts = _REFUSALS if rate else _REFUSALS._replace(peers_run="")  # it can always be undone
     if text := refusal(node, texts, is_study=is_study):
@@ -53,11 +55,21 @@ async def set_rate(node: Node, rate: float, *, is_study: bool) -> dict[str, Any]
             f"the rate was changed at {one_line(winner.by)}, later or by a clock that is ahead; "
             "repeat the command"
         )
+    keeping_own = swarm_rate.keeping_own()
+    if keeping_own and not (swarm_rate.is_followed() or reach["pending"] or reach["indirect"]):
+        why = swarm_rate.why_own()
+        why = f"{node.config.name} keeps its own, since {why}" if why else _ASK
+        raise ConfigError(
+            f"the rate has no effect at {one_line(list_text(keeping_own))}, and no other member "
+            f"here follows it: {why}; it holds for those who come later, until `p2pfl rate reset`"
+        )
     return {
         "rate": rate or None,
         "before": before or None,
         "name": node.config.name,
         "own_rate": own or None,
-        "keeping_own": swarm_rate.keeping_own(),
+        "keeping_own": keeping_own,
+        "why_own": swarm_rate.why_own(),
         **reach,
+        "told": [name for name in reach["told"] if name not in keeping_own],
     }

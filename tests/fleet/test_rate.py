@@ -66,7 +66,11 @@ def test_members_that_cannot_follow_are_named_and_a_slip_is_refused():
         await asyncio.sleep(1)
         assert rates(a, b, c) == [0.05, 0.1, 0.1]
         assert "0.05 has no effect at b, c" in " ".join(describe(a.node)["warnings"])
-        assert (await rate_at(b, 2))["keeping_own"] == ["a", "b"]
+        assert answer["told"] == []
+        b.node.learner.why_fixed_rate = "its Rprop is deaf"
+        b.node.learner.scale_rate = lambda _: None
+        with pytest.raises(ConfigError, match=r"no effect at a, b, and no other .* its Rprop is"):
+            await rate_at(b, 2)
         await asyncio.sleep(1)
         assert rates(a) == [0.1]
         assert "at most 10 times its own" in describe(a.node)["swarm_rate"]["text"]

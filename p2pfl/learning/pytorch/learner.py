@@ -169,7 +169,7 @@ class TorchLearner(Learner):
         ):
             self._optimizer = Optimizer(task, module, self._device.scaler, self._plan)
         self.optimizer_name = type(self._optimizer.inner).__name__.replace("PlainSGD", "SGD")
-        self.base_rate, self._rate_factor = self._optimizer.base_rate, 1.0
+        self._rate_factor = 1.0
         self.training_bytes = training_bytes(self._optimizer.inner)
         self.moments = shared_moments(lambda: [self._optimizer.inner], self._weights)
         self.optimizer_watch = self._watch = TorchOptimizerWatch(
@@ -204,6 +204,16 @@ class TorchLearner(Learner):
         """Whether the latest wait for the stream was in vain, and it has given nothing since."""
         feed = self._feed
         return self._has_run_dry and feed is not None and feed.is_waiting
+
+    @property
+    def base_rate(self) -> float:  # type: ignore[override]
+        """See `Learner`."""
+        return 0.0 if self.why_fixed_rate else self._optimizer.base_rate
+
+    @property
+    def why_fixed_rate(self) -> str:  # type: ignore[override]
+        """See `Learner`; a schedule may show it only as it runs."""
+        return self._optimizer.why_fixed_rate
 
     def keep_classes(self, teacher: Teacher | None) -> None:
         """Follow this teacher from the next step on."""

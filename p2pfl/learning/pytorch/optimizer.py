@@ -32,6 +32,8 @@ type Loss = float | Tensor
 WARM_UP_STEPS, CLIP_NORM = 20, 1.0
 """Of `optimizer = "adamw"`, unless the task has its own `scheduler` or `clip_norm`."""
 
+_ROUNDING = 1.001
+"""Schedules that compute each rate from the last one may pass their peak by so much."""
 _PLAIN = nullcontext()
 _SCHEDULED = ("lr", "momentum", "betas")
 _OF_A_MOMENT = ("momentum", "amsgrad", "alpha", "centered")
@@ -49,7 +51,8 @@ class Optimizer:
 
     Attributes:
         inner: the torch optimizer.
-        base_rate: the highest rate that a group was given; 0 if the optimizer chooses its own.
+        base_rate: the highest rate that a group or the schedule was given.
+        why_fixed_rate: why no factor can put another rate in its place; else empty.
         factor: multiplies every rate for the length of a step, so the schedule never sees it.
 
     Raises:
@@ -66,7 +69,9 @@ class Optimizer:
         self._clip_norm = task.clip_norm or (CLIP_NORM if task.optimizer == "adamw" else None)
         self._scheduler = _new_scheduler(task, self.inner, plan)
         self._schedule_at_start = self._schedule()
-        self.base_rate, self.factor = _base_rate(self.inner), 1.0
+        self.base_rate, self.factor = _base_rate(self.inner, self._scheduler), 1.0
+        self.why_fixed_rate = _why_fixed_rate(self.inner)
+        self._watch_schedule()
         has_extras = self._clip_norm is not None or scaler.is_enabled()
         self._is_plain = isinstance(self.inner, PlainSGD) and not has_extras
         closure = inspect.signature(type(self.inner).step).parameters.get("closure")
@@ -136,6 +141,15 @@ class Optimizer:
         elif self._scheduler and self._steps < getattr(self._scheduler, "total_steps", np.inf):
             self.inner._opt_called = True  # or torch warns if the scaler skipped the first step
             self._scheduler.step()
+        self._watch_schedule()
+
+    def _watch_schedule(self) -> None:
+        """Notice a peak that the schedule has not stated, which a factor would scale as well."""
+        if self._scheduler is None or self.why_fixed_rate:
+            return
+        if learning_rate(self.inner) > _ROUNDING * self.base_rate:
+            name, self.factor = type(self._scheduler).__name__, 1.0
+            self.why_fixed_rate = f"its {name} rises above its rate of {self.base_rate:g}"
 
     def rate(self, shared: Container[int]) -> float:
         """The next step's `mean_rate` over the parameters with these ids."""
@@ -165,6 +179,7 @@ class Optimizer:
             self._scheduler.load_state_dict(state)
             for group, scheduled in zip(self.inner.param_groups, groups, strict=True):
                 group.update(scheduled)
+            self._watch_schedule()
 
     def _has_gradients(self) -> bool:
         """False after a batch without any label."""
@@ -189,14 +204,28 @@ def _rates_times(optimizer: Any, factor: float) -> Iterator[None]:
             group["lr"] = rate
 
 
-def _base_rate(optimizer: Any) -> float:
-    """A schedule keeps the given rate as `initial_lr`, and one cycle has its peak as `max_lr`."""
-    groups = optimizer.param_groups
-    if any(group.get("lr") is None for group in groups):
-        return 0.0
-    return max(
-        float(group.get("max_lr") or group.get("initial_lr", group["lr"])) for group in groups
-    )
+def _base_rate(optimizer: Any, scheduler: Any) -> float:
+    """A schedule keeps the given rate as `initial_lr`; those that rise state where to."""
+    peaks = [
+        group.get(key) or 0.0
+        for group in optimizer.param_groups
+        for key in ("initial_lr" if "initial_lr" in group else "lr", "max_lr", "swa_lr")
+    ]
+    for one in (scheduler, *getattr(scheduler, "_schedulers", ())):
+        peaks += getattr(one, "max_lrs", ())
+    return max(map(float, peaks))
+
+
+def _why_fixed_rate(optimizer: Any) -> str:
+    """Name an optimizer whose steps are not in proportion to the rates of its groups."""
+    name, groups = type(optimizer).__name__, optimizer.param_groups
+    if any(group.get("lr") is None or group.get("line_search_fn") for group in groups):
+        return f"its {name} chooses its rate itself"
+    if isinstance(optimizer, torch.optim.Rprop):
+        return f"its {name} uses the rate for its first step only"
+    if isinstance(optimizer, getattr(torch.optim, "Adafactor", ())):
+        return f"its {name} caps the rate by the number of its steps"
+    return ""
 
 
 def learning_rate(optimizer: Any) -> float:

@@ -78,7 +78,7 @@ class SwarmRate:
         if learner.is_loop:
             return "a training loop's optimizer belongs to its script"
         if not learner.base_rate:
-            return "its learner has no rate that p2pfl can set"
+            return learner.why_fixed_rate or "its learner has no rate that p2pfl can set"
         if self.is_too_high(self.rate):
             return f"it takes at most {FACTOR_MAX:g} times its own rate of {learner.base_rate:g}"
         return ""
@@ -86,8 +86,9 @@ class SwarmRate:
     def follow(self) -> None:
         """Give the learner its factor; no steps may be under way."""
         learner = self._node.learner
-        if learner.base_rate:
-            factor = self.rate / learner.base_rate if self.rate and not self.why_own() else 1.0
+        if learner.base_rate or learner.why_fixed_rate:  # it may have had a factor until now
+            is_set = self.rate and learner.base_rate and not self.why_own()
+            factor = self.rate / learner.base_rate if is_set else 1.0
             learner.scale_rate(factor)
             self._node.state.rule.on_rate_factor(factor)
 
@@ -152,6 +153,12 @@ class SwarmRate:
         told = {one: self._agreeing(one) for one in node.peers.present()}
         names = [node.peers.peer(one).name for one, said in told.items() if said and said.keeps_own]
         return sorted([*names, *([node.config.name] if self.why_own() else ())])
+
+    def is_followed(self) -> bool:
+        """Return whether this node, or a member that trains here, is known to follow."""
+        told = filter(None, map(self._agreeing, self._node.peers.trainers()))
+        follows = self._node.learner.has_data and not self.why_own()
+        return follows or any(not one.keeps_own for one in told)
 
     def text(self) -> str:
         """Say what the swarm's rate means here, after the words "the learning rate"; or nothing."""
