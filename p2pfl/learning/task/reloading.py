@@ -140,8 +140,10 @@ class Reloading(Wrapper):
             return self._inner.step(*arguments)  # type: ignore[no-any-return]
         except TaskError as error:
             is_stream = not self.samples
+            # weights on a device mean that the node has memory there, which it gives up first
+            may_need_less = self._earlier and isinstance(arguments[0], np.ndarray)
             is_fatal = isinstance(error, DeviceError) or (
-                isinstance(error, OutOfMemoryError) and not self._earlier
+                isinstance(error, OutOfMemoryError) and not may_need_less
             )
             # a private step leaves out each record that fails, so none has caused this
             if is_fatal or self.budget or not (self._may_have_changed or is_stream):
