@@ -121,7 +121,8 @@ class ModuleWeights:
         self._padding = [
             (name, row, slice(at := start + row * table.embedding_dim, at + table.embedding_dim))
             for name, start in zip(self._trained, starts, strict=False)
-            if type(table := self._tensors.places[name][0]) in TABLES
+            if isinstance(table := self._tensors.places[name][0], TABLES)
+            and self[name] is table.weight
             and (row := table.padding_idx) is not None
             and not self[name][row].any()
         ]
