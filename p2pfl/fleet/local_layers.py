@@ -36,7 +36,7 @@ def kept_models(store: ModelStore, in_memory: Sequence[Checkpoint]) -> Iterator[
 def fit(
     learner: Learner, weights: Vector, steps: int, kept: Iterable[Checkpoint], *, may_score: bool
 ) -> bool:
-    """Give the learner the local layers with which these weights have the lowest test loss.
+    """Give the learner the local layers with which these weights score best on its test data.
 
     Args:
         steps: the most that a model of their time can have.
@@ -47,24 +47,24 @@ def fit(
         fit at least as well.
     """
 
-    def loss_with(state: State) -> float:
+    def merit_with(state: State) -> float:
         with suppress(ConfigError, LearnerError):
-            if may_score and math.isfinite(loss := learner.evaluate_kept(weights, state).loss):
-                return loss
-        return math.inf
+            if may_score and math.isfinite(merit := learner.evaluate_kept(weights, state).merit):
+                return merit
+        return -math.inf
 
     best = own = learner.state_without_moments()
-    lowest, has_match = loss_with(own), False
+    highest, has_match = merit_with(own), False
     for model in kept:
         layers = _layers(model.learner)
         is_own = all(
             np.array_equal(one, layers.get(name, ())) for name, one in _layers(own).items()
         )
-        loss = math.inf if is_own or not layers else loss_with(model.learner)
-        if loss < lowest:
-            best, lowest = model.learner, loss
+        merit = -math.inf if is_own or not layers else merit_with(model.learner)
+        if merit > highest:
+            best, highest = model.learner, merit
         # layers that have not changed since an earlier model are those of all times in between
-        earliest = 0 if is_own else steps / 2 if math.isfinite(loss) else math.inf
+        earliest = 0 if is_own else steps / 2 if math.isfinite(merit) else math.inf
         has_match |= earliest <= steps_of(model.age) <= steps
     if best is not own:
         take(learner, best)
