@@ -19,6 +19,7 @@ from p2pfl.learning.data.loader import as_tensor, map_tensors
 from p2pfl.learning.pytorch.arrays import as_array, converted, is_dense
 from p2pfl.learning.pytorch.device import Device
 from p2pfl.learning.pytorch.inputs import call_on
+from p2pfl.learning.pytorch.local import with_new_rows
 from p2pfl.learning.pytorch.tensors import NamedTensors
 from p2pfl.learning.user_code import user_errors
 from p2pfl.ports import Predictor, State
@@ -55,7 +56,7 @@ class Predictors:
         module.eval()
         tensors = NamedTensors(module)
         for name, array in arrays.items():
-            value = as_tensor(array)
+            value = with_new_rows(tensors, name, as_tensor(array))
             if tensors.has(name) and is_dense(tensors[name]):
                 tensors[name].data = converted(value, tensors[name])
             else:

@@ -220,7 +220,7 @@ def test_a_frozen_part_that_was_built_in_inference_mode_joins_and_resumes(affine
     assert swarm.provenance.age == 2
 
 
-def with_users(users, width=3, extra=None):
+def with_users(users, width=3, extra=None, **options):
     """Return a learner whose local table has a row for each user; only three of them have data."""
 
     def model():
@@ -230,7 +230,7 @@ def with_users(users, width=3, extra=None):
     def step(net, batch):
         return cross_entropy(net.head(net.users(batch[1])[:, :3]), batch[1])
 
-    return learner(model, step=step, shared=lambda name: name.startswith("head"))
+    return learner(model, step=step, shared=lambda name: name.startswith("head"), **options)
 
 
 def trained_state(made):
@@ -245,6 +245,12 @@ def test_a_local_table_that_has_grown_keeps_its_rows():
     expected = np.concatenate([saved["model:users.weight"], drawn[3:]])
     np.testing.assert_array_equal(grown.state()["model:users.weight"], expected)
     assert grown.evaluate_kept(grown.initial(), saved) == grown.evaluate(grown.initial())
+
+
+def test_a_model_from_before_a_table_grew_predicts_for_the_new_rows_too():
+    saved = trained_state(with_users(3))["model:users.weight"]
+    module = with_users(5, is_embedded=True).predictor({"users.weight": saved}).module
+    np.testing.assert_array_equal(module.users(torch.arange(5))[:3], saved)
 
 
 @pytest.mark.parametrize(
