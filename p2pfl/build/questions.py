@@ -74,7 +74,7 @@ async def _rate(node: Node, question: str, *, is_study: bool, by: str) -> Mappin
         rate = float(question)
     except ValueError:
         raise ConfigError("the rate is no number") from None
-    return await set_rate(node, rate, is_study=is_study)
+    return await set_rate(node, rate, is_study=is_study, by=by)
 
 
 _ANSWERS = {

@@ -26,11 +26,12 @@ _REFUSALS = Refusals(
 )
 
 
-async def set_rate(node: Node, rate: float, *, is_study: bool) -> dict[str, Any]:
+async def set_rate(node: Node, rate: float, *, is_study: bool, by: str = "") -> dict[str, Any]:
     """Set the learning rate of the whole swarm, save that, and say who follows it.
 
     Args:
         rate: 0 gives each member its own rate back.
+        by: names the device that asks, if it is another.
 
     Raises:
         ConfigError: the rate cannot be set, nobody follows it, or a later decision overrules it.
@@ -47,7 +48,7 @@ async def set_rate(node: Node, rate: float, *, is_study: bool) -> dict[str, Any]
             f"ruin the model everywhere; if you mean it, {_BY_HAND}"
         )
     before = swarm_rate.rate
-    decision = swarm_rate.decide(rate)
+    decision = swarm_rate.decide(rate, by)
     await save_decision(node)
     reach = await wait_for_peers(swarm_rate.reach)
     if (winner := swarm_rate.decision) is not None and winner.rate != decision.rate:

@@ -99,6 +99,7 @@ async def test_after_one_code_it_watches_exports_restores_and_sets_the_rate(devi
 
     assert "confirmed by boris" in await typed("rate", "0.02")
     await come_true(lambda: boris.status()["learning_rate"] == pytest.approx(0.02))
+    assert "as set at desk office (" in boris.status()["swarm_rate"]["text"]
     assert "to undo this: p2pfl rate 0.02" in await typed("rate", "reset", "--at", "boris")
     said = await typed("restore", "boris", "initial")
     assert "taken over by anna" in said

@@ -92,11 +92,15 @@ class SwarmRate:
             learner.scale_rate(factor)
             self._node.state.rule.on_rate_factor(factor)
 
-    def decide(self, rate: float) -> RateDecision:
-        """Set the swarm's rate, or reset it with 0; return the decision, which may have lost."""
+    def decide(self, rate: float, by: str = "") -> RateDecision:
+        """Set the swarm's rate, or reset it with 0; return the decision, which may have lost.
+
+        Args:
+            by: names the device that asks, if it is another.
+        """
         later = self.decision.version + 1 if self.decision else 0
         version = min(max(int(self._node.today()), later), AGE_MAX)
-        new = RateDecision(rate, version, printable(self._node.config.name)[:64])
+        new = RateDecision(rate, version, printable(by or self._node.config.name)[:64])
         self._enter(new)
         return new
 
