@@ -92,11 +92,11 @@ class Scores:
             loss_of: returns the loss of some of its rows; without it, the batch is one block.
             is_apart: the loss was not computed from these outputs, so only `metrics` gets them.
         """
-        self._right_by_row = None
         self._add_whole(loss, rows, outputs, targets, class_axis, gradient, is_apart)
         self._count(batches=1)
         parts = slices(rows, BLOCKS // int(self._sums["batches"]))  # later batches add fewer
-        if (right := self._right_by_row) is not None and len(right) == rows:
+        right, self._right_by_row = self._right_by_row, None
+        if right is not None and len(right) == rows:
             self._accuracy_blocks += [(at.stop - at.start, right[at].mean()) for at in parts]
         name = self._task.monitor[0] if self._task.monitor else "loss"
         values = [loss] if name == "loss" else []
@@ -182,8 +182,10 @@ class Scores:
         finite = {name: float(value) for name, value in figures.items() if math.isfinite(value)}
         accuracy = finite.pop("accuracy", None)
         found = Evaluation(loss, accuracy, int(sums["rows"]), finite, self._fault)
-        monitor, blocks = self._task.monitor, self._accuracy_blocks
-        found = replace(found, monitor=monitor, blocks=self._blocks, accuracy_blocks=blocks)
+        monitor = self._task.monitor
+        found = replace(
+            found, monitor=monitor, blocks=self._blocks, accuracy_blocks=self._accuracy_blocks
+        )
         if monitor and not self._fault and monitor[0] not in ("loss", *figures):
             known = list_text(["loss", *figures], 10)
             fault = f"{self._task.name}: monitor names '{monitor[0]}', but there are only {known}"

@@ -316,7 +316,7 @@ class BestModel:
 
     def _keep(self, model: Checkpoint, found: Evaluation | None) -> None:
         self.provenance, self._writer.pending[BEST] = model.provenance, model
-        self.evaluation, self._narrow = found, found and found.narrow_accuracy
+        self.evaluation, self._narrow = found, found.narrow_accuracy if found else None
         self._chosen_with = model.provenance.score
         self._has_fallen = self._is_given_up = False
         self._take_company()

@@ -99,7 +99,7 @@ class SwarmBest:
             self._is_outdated = self.tells and await self._outdates_test_rows(model, found)
             self._is_unchecked, self._kept.is_current = False, not self._is_outdated
         if model is self.model:
-            self._found, self._lead = found, found and Lead.of(found, present)
+            self._found, self._lead = found, Lead.of(found, present) if found else None
             self.decide()
 
     async def _outdates_test_rows(self, model: Checkpoint, on_test: Evaluation) -> bool:
@@ -112,11 +112,13 @@ class SwarmBest:
             now = await self._serial(present_rows, model.weights)
             if not fits_clearly_worse(now, on_test):
                 return False
-            earlier = self._earlier_rows and await self._serial(self._earlier_rows, model.weights)
+            earlier = self._earlier_rows
+            return not earlier or fits_clearly_worse(
+                now, await self._serial(earlier, model.weights)
+            )
         except (LearnerError, TaskError) as error:
             log.warning("'best' cannot be scored on the training data: %s", error)
             return True
-        return earlier is None or fits_clearly_worse(now, earlier)
 
     def own(self) -> Comparison | None:
         """Return this node's comparison; None until it has scored `best`."""
@@ -153,7 +155,7 @@ class SwarmBest:
         if self.verdict is not Verdict.AHEAD:
             kept.served = None
         elif kept.served is None or kept.provenance is None:
-            score = self._found and self._results.score_of(self._found)
+            score = self._results.score_of(self._found) if self._found else None
             provenance = replace(model.provenance, at=self._results.now(), score=score)
             kept.serve(replace(model, provenance=provenance), self._found)
         warnings = self._node.recorder.warnings

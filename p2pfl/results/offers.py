@@ -59,7 +59,7 @@ class Offers:
             sealing.state(offer=offer)
         held = best.model.provenance.digest if best.model else ""
         if held != (offer.model.hex() if offer else ""):
-            best.hold(offer and self._model_of(offer))
+            best.hold(self._model_of(offer) if offer else None)
         best.decide()
         candidate = self._kept.provenance
         if candidate is None or best.verdict is Verdict.AHEAD:

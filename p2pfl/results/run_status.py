@@ -33,7 +33,9 @@ def describe_run(sealer: Sealer, uptime_s: float) -> dict[str, Any]:
     result = None
     if (seal := sealing.ledger.result) is not None and stored is not None:
         result = describe_result(seal)
-        result["ago_s"] = round(elapsed_s(stored.provenance.date, sealer.results.today()), 3)
+        # a signer has the time by its own clock, but a newcomer has only fetched the model then
+        at = stored.provenance.date if sealer.me in seal.signers else seal.candidate.at
+        result["ago_s"] = round(elapsed_s(at, sealer.results.today()), 3)
     final = sealer.final
     is_host = not sealing.ledger.own.has_data
     return {

@@ -61,7 +61,7 @@ class Score:
         """Whether this is better than a comparable score, by its `monitor` or else by the loss."""
         if self.monitor is None and self.loss is not None and other.loss is not None:
             return self.loss < other.loss
-        return figure_of(self) > figure_of(other)
+        return (figure_of(self), -(self.loss or 0)) > (figure_of(other), -(other.loss or 0))
 
 
 def figure_of(score: Score) -> float:
