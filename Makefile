@@ -7,7 +7,7 @@ NEWEST := .venv-newest
 WINE := .venv-wine
 NEWEST_PYTHON := 3.15
 # one line, since .github/workflows/ci.yml reads it with sed
-WITHOUT_TORCH := $(addprefix tests/,absence build cli core dashboard epochs fleet gossip lan lockstep machine models node results runtime scenario sim storage support topology_files products/join_page products/roster products/study products/sums products/tables)
+WITHOUT_TORCH := $(addprefix tests/,absence build cli core dashboard epochs fleet gossip lan lockstep machine node results runtime scenario sim storage support topology_files products/join_page products/roster products/study products/sums products/tables)
 TEST_PACKAGES := loky mlxtend psutil pyarrow scikit-learn scipy hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole
@@ -105,7 +105,7 @@ PARTS := quick products loop epochs node sim commands integration rest
 PATHS_products := tests/products
 PATHS_loop := tests/loop
 PATHS_epochs := tests/epochs $(sort $(wildcard tests/loop/test_epoch*.py tests/loop/test_together*.py))
-PATHS_node := tests/build tests/core tests/lan tests/machine tests/storage tests/topology_files tests/node tests/gossip tests/runtime tests/absence tests/models tests/fleet tests/results
+PATHS_node := tests/build tests/core tests/lan tests/machine tests/storage tests/topology_files tests/node tests/gossip tests/runtime tests/absence tests/fleet tests/results
 PATHS_sim := tests/fuzz tests/scenario tests/sim
 PATHS_commands := tests/cli tests/docs tests/page
 PATHS_integration := tests/integration

@@ -18,7 +18,6 @@ from p2pfl.core.results.provenance import SHARED
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Busy, RoundSync, ShareUpdates
 from p2pfl.fleet.restoring import Restoring
-from p2pfl.models.keeper import Keeper
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.gossip_mode import GossipMode
 from p2pfl.node.mode import Mode, ModeInputs, Script
@@ -26,14 +25,15 @@ from p2pfl.node.mode_parts import trainer_arguments
 from p2pfl.node.node import Node
 from p2pfl.node.weighting import WeightingRider
 from p2pfl.ports import Checkpoint
+from p2pfl.results.keeper import Keeper
 from p2pfl.runtime.work import Spawn
 
 if TYPE_CHECKING:
     from p2pfl.epochs.replication.host import Host
     from p2pfl.epochs.run import PlannedRun
     from p2pfl.lockstep.relay import RoundRelay
-    from p2pfl.results.sealed_run import SealedRun
-    from p2pfl.results.sealer import Sealer
+    from p2pfl.results.seals.sealed_run import SealedRun
+    from p2pfl.results.seals.sealer import Sealer
 
 
 def choose_mode(node: Node, inputs: ModeInputs) -> Mode:
@@ -62,7 +62,7 @@ def _gossip(node: Node, inputs: ModeInputs, keeper: Keeper, model: Checkpoint | 
     gossip = GossipMode(node, inputs, Absences(node, shared, inputs.spawn))
     _as_host(node, inputs, gossip)
     if node.config.seal and node.keeps_models and not node.learner.is_loop:
-        from p2pfl.results.sealed_run import SealedRun
+        from p2pfl.results.seals.sealed_run import SealedRun
 
         run = SealedRun(
             node,

@@ -31,12 +31,12 @@ from p2pfl.core.results.provenance import (
     Provenance,
     is_negligible,
 )
-from p2pfl.models.keeper import Keeper
 from p2pfl.node.members.record import is_quorum
 from p2pfl.node.members.roll_call import News
 from p2pfl.node.mode_parts import TICK_S
 from p2pfl.node.result_store import in_scratch
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.results.keeper import Keeper
 from p2pfl.runtime.work import frozen_copy
 from p2pfl.support.pages import page_out
 from p2pfl.support.text import one_line

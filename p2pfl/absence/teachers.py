@@ -24,9 +24,9 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.results.listing import model_id
 from p2pfl.core.results.provenance import TEACHER, Provenance
 from p2pfl.errors import ConfigError, StateError
-from p2pfl.models.keeper import Keeper
 from p2pfl.node.result_store import in_scratch
 from p2pfl.ports import Checkpoint, Teacher
+from p2pfl.results.keeper import Keeper
 
 if TYPE_CHECKING:
     from p2pfl.node.components import Components

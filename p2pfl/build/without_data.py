@@ -8,7 +8,7 @@
 
 A model that it holds gives way only to a new spec for the same label, so a node that calls with
 the wrong task costs the swarm nothing. Once its run has ended, though, it gives the model up for
-the sites of another (`results/hosting.py`) and starts over.
+the sites of another (`results/seals/hosting.py`) and starts over.
 """
 
 from __future__ import annotations

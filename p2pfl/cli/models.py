@@ -290,7 +290,7 @@ def _trained_on_without(provenance: Provenance, latest: Provenance | None) -> li
 def choice_notes(state_dir: Path, found: CheckpointFile, choice: str | None) -> list[str]:
     """Say what the user should know about a chosen model and its alternatives."""
     from p2pfl.core.results.score import figure_of
-    from p2pfl.models.score_watch import least_fall
+    from p2pfl.results.score_watch import least_fall
     from p2pfl.storage.kept_models import is_picked_privately, list_models
 
     if is_picked_privately(found):

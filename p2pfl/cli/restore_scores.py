@@ -11,8 +11,8 @@ from typing import Any
 from p2pfl.core.results.listing import Listing
 from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.results.score import Score, figure_of
-from p2pfl.models.choice import CLEARLY
-from p2pfl.models.score_watch import least_fall
+from p2pfl.results.choice import CLEARLY
+from p2pfl.results.score_watch import least_fall
 from p2pfl.support.text import one_line
 from p2pfl.support.units import count_text, list_text
 

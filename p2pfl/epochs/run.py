@@ -52,17 +52,17 @@ from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.rules.plan.saved import Saved, as_text, from_text
 from p2pfl.epochs.rules.plan.seats import SeatTable
 from p2pfl.errors import RunError
-from p2pfl.models.keeper import Keeper
-from p2pfl.models.trainers import key_of
 from p2pfl.node.components import Components
 from p2pfl.node.config_checks import idle_in_run_by_epochs, idle_warnings
 from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.node.mode import Routine
 from p2pfl.ports import Checkpoint, Evaluation
-from p2pfl.results.rules import wording
-from p2pfl.results.rules.phases import Phase as SealPhase
-from p2pfl.results.rules.sealing import Planned
-from p2pfl.results.sealed_run import SealedRun
+from p2pfl.results.keeper import Keeper
+from p2pfl.results.seals.rules import wording
+from p2pfl.results.seals.rules.phases import Phase as SealPhase
+from p2pfl.results.seals.rules.sealing import Planned
+from p2pfl.results.seals.sealed_run import SealedRun
+from p2pfl.results.trainers import key_of
 from p2pfl.runtime.stop import Finished
 from p2pfl.runtime.work import Lock, Post, Serial, Spawn
 

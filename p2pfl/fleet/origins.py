@@ -28,7 +28,7 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire.capabilities import COMMON_END, Capability
 from p2pfl.core.wire.messages import Ack, Body, CatchUp, Exchange, Flow, Model, Packet
 from p2pfl.errors import WireError
-from p2pfl.models.trainers import TRAINERS_EXTENSION, key_of, unpack_keys
+from p2pfl.results.trainers import TRAINERS_EXTENSION, key_of, unpack_keys
 from p2pfl.support.text import one_line
 
 if TYPE_CHECKING:

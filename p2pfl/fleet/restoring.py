@@ -1,6 +1,6 @@
 """Follows what replaces the model of a running node: a peer's, or a restore (`live_restore.py`).
 
-`origins.py` decides whose model wins, and `models/replacements.py` keeps the one that loses. A
+`origins.py` decides whose model wins, and `results/replacements.py` keeps the one that loses. A
 catch-up after an absence gives up nothing, since the peer's model continues the node's; that one is
 kept only if it has trained alone for long, or has so few steps that the node counts as a newcomer.
 """
@@ -29,9 +29,9 @@ from p2pfl.fleet import local_layers
 from p2pfl.fleet.origins import Origins
 from p2pfl.gossip.rules.exchange.catch_up import DOWNLOAD_FROM_AGE
 from p2pfl.gossip.rules.exchange.replica import KEPT
-from p2pfl.models.keeper import Keeper
-from p2pfl.models.replacements import Replacements
 from p2pfl.ports import Checkpoint
+from p2pfl.results.keeper import Keeper
+from p2pfl.results.replacements import Replacements
 from p2pfl.runtime.work import frozen_copy
 
 if TYPE_CHECKING:

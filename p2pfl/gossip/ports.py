@@ -134,7 +134,7 @@ class Neighbours(Protocol):
 
 
 class Scoring(Protocol):
-    """Is shown each evaluation, and keeps the best model; see `models/keeper.py`."""
+    """Is shown each evaluation, and keeps the best model; see `results/keeper.py`."""
 
     def on_new_data(self) -> None:
         """Note that this node has got training data which earlier models have not seen."""

@@ -41,9 +41,9 @@ from p2pfl.lockstep.rules.rounds import Add, Rounds, Take
 from p2pfl.node.peers.trust import Trust
 from p2pfl.node.result_store import ResultStore
 from p2pfl.ports import Clock, Evaluation, Examination, Learner, State
-from p2pfl.results.answers import Answers
-from p2pfl.results.rules.silence import SILENCE_S
-from p2pfl.results.run_status import describe_result
+from p2pfl.results.seals.answers import Answers
+from p2pfl.results.seals.rules.silence import SILENCE_S
+from p2pfl.results.seals.run_status import describe_result
 from p2pfl.runtime.recorder import Recorder
 from p2pfl.runtime.work import drive
 from p2pfl.support.text import printable

@@ -9,11 +9,11 @@ from p2pfl.core.results.provenance import Provenance
 from p2pfl.core.wire import Value
 from p2pfl.lockstep.member import LockstepMember
 from p2pfl.lockstep.relay import RoundRelay
-from p2pfl.models.keeper import Keeper
 from p2pfl.node.components import Components
 from p2pfl.node.mode import Routine
 from p2pfl.node.start import with_members_of
 from p2pfl.ports import Checkpoint
+from p2pfl.results.keeper import Keeper
 from p2pfl.runtime.privacy import Spending
 from p2pfl.runtime.work import Spawn
 

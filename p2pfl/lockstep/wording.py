@@ -9,7 +9,7 @@ from p2pfl.core.results.seal import Seal
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.lockstep.rules.notes import RoundNote, RoundPlan
 from p2pfl.lockstep.rules.rounds import Rounds
-from p2pfl.results.rules.wording import ending
+from p2pfl.results.seals.rules.wording import ending
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, list_text
 

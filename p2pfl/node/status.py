@@ -167,7 +167,7 @@ def read_fields(node: Components) -> dict[str, Value]:
 
 
 def gossiped_fields(node: Components) -> dict[str, Value]:
-    """`read_fields`, and what only `core/mismatch.py` and `models/held_out.py` read."""
+    """`read_fields`, and what only `core/mismatch.py` and `results/choice.py` read."""
     fields = read_fields(node) | node.mode.compared_fields()
     fields |= node.keeper.stated_fields() if node.keeper else {}
     return fields | {"has_lost_start": node.progress.has_lost_start or None}

@@ -7,7 +7,7 @@ from p2pfl.core.durations import CostPause, StallFilter
 from p2pfl.core.limits import CheckpointPace, StepController, smoothed
 from p2pfl.core.links.links import PeerTimes
 from p2pfl.gossip.training.between_cycles import Periodic
-from p2pfl.results.rules.pace import SETTLING_STEPS, SealPace
+from p2pfl.results.seals.rules.pace import SETTLING_STEPS, SealPace
 
 NIGHT_S = 30_000.0
 anywhere = pytest.mark.parametrize("runs", [[0.01] * before + [NIGHT_S] for before in (0, 1, 9)])

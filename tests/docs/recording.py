@@ -17,7 +17,7 @@ from p2pfl.products.tables.analytics.findings import Findings
 from p2pfl.products.tables.task.task import TableTask
 from p2pfl.sim.network import Network
 from p2pfl.sim.program import Program
-from tests.results.runs import until_ended
+from tests.results.seals.runs import until_ended
 from tests.sim.sites import Sites
 
 

@@ -19,7 +19,7 @@ from p2pfl.node.status import FIELDS
 from p2pfl.products.study.approval import write_node_files
 from p2pfl.products.tables.analytics.findings import Findings
 from p2pfl.products.tables.spec.summary import Summary
-from p2pfl.results.rules.statement import Statement
+from p2pfl.results.seals.rules.statement import Statement
 from tests.docs.recording import Configured, record, told
 from tests.docs.sent import CLAIMS, PROTOCOL, ROWS
 from tests.products.study.studies import RANGES, checked, invitation_to, said, task_keys

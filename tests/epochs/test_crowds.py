@@ -153,7 +153,7 @@ def test_members_are_told_if_their_line_is_too_small_for_them(bytes_per_s, warni
 
 def test_members_that_are_too_many_for_a_seal_end_with_one_model(monkeypatch):
     for module in "sealer", "rules.sealing":
-        monkeypatch.setattr(f"p2pfl.results.{module}.SITES_MAX", 5)
+        monkeypatch.setattr(f"p2pfl.results.seals.{module}.SITES_MAX", 5)
     loops, scripts = crowd(7, 1e5, 5000)
     assert play(loops, *scripts) < 3 * 20 * STEP_S
     assert len({one.result for one in scripts}) == 1

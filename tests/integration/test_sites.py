@@ -9,7 +9,7 @@ import io
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.lan.credentials.keys import SwarmKey
-from p2pfl.results.rules.pace import SETTLING_STEPS
+from p2pfl.results.seals.rules.pace import SETTLING_STEPS
 from tests.integration.internet import PROXY, Internet, needs_nat
 from tests.integration.nodes import alive, mixed, p2pfl, until_together
 from tests.products.tables.made_up import patients, write

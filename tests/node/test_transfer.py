@@ -9,8 +9,8 @@ import pytest
 from p2pfl.gossip.rules.exchange.catch_up import FIRST_VALUES
 from tests.core.world import normal
 from tests.node.swarm import Quadratic, virtual
-from tests.results.runs import until_ended
-from tests.results.test_poor_links import Pair
+from tests.results.seals.runs import until_ended
+from tests.results.seals.test_poor_links import Pair
 from tests.sim import last_release
 from tests.sim.last_release import LAST, TODAY
 from tests.sim.sites import until

@@ -12,7 +12,7 @@ from tests.cli.commands import json_output, output
 from tests.products.tables.made_up import patients, site
 from tests.report.sealed import exported, seal_of
 from tests.report.test_command import page_of
-from tests.results.runs import Run, until_ended
+from tests.results.seals.runs import Run, until_ended
 from tests.sim.seal_checks import stored_seal
 from tests.sim.sites import until
 from tests.tiers import extended_case

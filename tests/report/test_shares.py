@@ -5,7 +5,7 @@ import pytest
 from p2pfl.report.shares import weighting_of
 from p2pfl.report.sites import Missing, Site, read_sites
 from tests.products.tables.made_up import patients
-from tests.results.runs import Run, until_ended
+from tests.results.seals.runs import Run, until_ended
 
 ROOT, ROWS, LINEAR, EQUAL = ({"weighting": one} for one in ("root", "rows", "linear", "equal"))
 

@@ -12,7 +12,7 @@ from p2pfl.products.tables.spec.outline import outlined_summary
 from p2pfl.report.estimates import calibration_slope, chi_square_p
 from p2pfl.report.figures import Confusion, Gain, Subgroup, Subgroups
 from p2pfl.report.sites import read_sites
-from p2pfl.results.run_status import score_text
+from p2pfl.results.seals.run_status import score_text
 from tests.cli.commands import json_output, output
 from tests.products.tables.made_up import patients, site
 from tests.report.sealed import seal_of

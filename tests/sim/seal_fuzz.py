@@ -24,7 +24,7 @@ from unittest.mock import patch
 import numpy as np
 
 from p2pfl.config import NodeConfig
-from p2pfl.results.rules.phases import Phase
+from p2pfl.results.seals.rules.phases import Phase
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
@@ -118,7 +118,7 @@ class Search:
         return Program(learner(spec), config, Follower(learner, lambda: self.specs[host]))
 
     def run(self):
-        with patch("p2pfl.results.rules.pace.COST_SHARE", 1.0):  # more seals between the faults
+        with patch("p2pfl.results.seals.rules.pace.COST_SHARE", 1.0):  # more seals between faults
             self.world.play(self._script)
         deaths = [f"{name} died: {why}" for name, why in self.world.deaths.items()]
         return [*self.checks.failures, *deaths]

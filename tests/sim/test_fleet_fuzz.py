@@ -8,11 +8,11 @@ import pytest
 from p2pfl.core.results import provenance
 from p2pfl.core.results.origin import Relation
 from p2pfl.fleet import origins
-from p2pfl.models.replacements import Replacements
 from p2pfl.node import start
 from p2pfl.node.members import record
 from p2pfl.node.members.spreading import Spreading
 from p2pfl.products.tables.spec.agreement import Offer
+from p2pfl.results.replacements import Replacements
 from tests.sim import fleet_fuzz, last_release
 from tests.sim.fleet_kinds import Kinds, kinds_of
 from tests.sim.fuzz import report

@@ -4,11 +4,11 @@ import pytest
 
 from p2pfl.core.results import provenance
 from p2pfl.core.results.seal import Seal
-from p2pfl.models.credit import Credit
 from p2pfl.node.result_store import ResultStore
-from p2pfl.results.rules.attendance import RunAttendance
-from p2pfl.results.rules.known_seals import KnownSeals
-from p2pfl.results.sealer import Sealer
+from p2pfl.results.credit import Credit
+from p2pfl.results.seals.rules.attendance import RunAttendance
+from p2pfl.results.seals.rules.known_seals import KnownSeals
+from p2pfl.results.seals.sealer import Sealer
 from tests.sim.seal_fuzz import failures_of
 
 SLOW = pytest.mark.slow

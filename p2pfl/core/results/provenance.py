@@ -3,7 +3,7 @@
 The result is the *sealed* model, which every site has signed. Without a current one, it is the
 node's estimate of the swarm's *mean*, unless an earlier model is known to be better:
 
-    best      the members' comparison on their test rows says so (`models/choice.py`)
+    best      the members' comparison on their test rows says so (`results/choice.py`)
     shared    a member is away whose knowledge nothing keeps; this is the last mean of all
 
 The node's own model is the *latest*.

@@ -13,8 +13,8 @@ from p2pfl.epochs.rules.network import lag
 from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.epochs.rules.plan.phases import Course
 from p2pfl.node.components import Components
-from p2pfl.results.rules.sealing import Sealing
-from p2pfl.results.rules.statement import STATEMENT
+from p2pfl.results.seals.rules.sealing import Sealing
+from p2pfl.results.seals.rules.statement import STATEMENT
 
 ALL_DONE = {"epochs": "all epochs are done", "steps": "all steps are done"}
 """The reasons that a member states for the regular end of its run."""

@@ -27,11 +27,11 @@ from p2pfl.epochs.rules.plan.progress import DONE, Work
 from p2pfl.epochs.rules.plan.seats import Seat
 from p2pfl.epochs.rules.plan.shortfall import in_sight
 from p2pfl.epochs.rules.plan.waits import Waits
-from p2pfl.models.trainers import key_of
 from p2pfl.node.components import Components
-from p2pfl.results.rules.sealing import Sealing
-from p2pfl.results.rules.silence import Silence
-from p2pfl.results.rules.statement import STATEMENT
+from p2pfl.results.seals.rules.sealing import Sealing
+from p2pfl.results.seals.rules.silence import Silence
+from p2pfl.results.seals.rules.statement import STATEMENT
+from p2pfl.results.trainers import key_of
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text, duration_text, list_text
 

@@ -12,7 +12,7 @@ from p2pfl.epochs.members.member import EpochsMember
 from p2pfl.epochs.members.namesakes import VOUCHING_S
 from p2pfl.epochs.rules.plan.waits import ASLEEP_S
 from p2pfl.node.components import Components
-from p2pfl.results.rules.sealing import Sealing
+from p2pfl.results.seals.rules.sealing import Sealing
 from p2pfl.support.text import printable
 from p2pfl.support.units import list_text
 

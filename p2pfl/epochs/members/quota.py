@@ -17,7 +17,7 @@ from p2pfl.epochs.rules.plan.progress import DONE, SwarmProgress
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.node.components import Components
 from p2pfl.ports import QuotaStore
-from p2pfl.results.rules.wording import SPENT
+from p2pfl.results.seals.rules.wording import SPENT
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from p2pfl.epochs.rules.plan.progress import work_of
 from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.rules.plan.seats import SeatTable
 from p2pfl.node.components import Components
-from p2pfl.results.sealer import Sealer
+from p2pfl.results.seals.sealer import Sealer
 from p2pfl.runtime.work import Spawn
 
 

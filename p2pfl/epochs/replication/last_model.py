@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pfl.epochs.replication.holder import Holder
 from p2pfl.epochs.rules.model.snapshot import CommonSnapshot, History
-from p2pfl.results.copies import Copies
+from p2pfl.results.seals.copies import Copies
 
 
 class LastModel:

@@ -17,10 +17,10 @@ from p2pfl.epochs.rules.plan.progress import DONE, TimeLeft, Work
 from p2pfl.epochs.rules.plan.shortfall import NOTABLE, missed_share, shortfall
 from p2pfl.epochs.rules.plan.waits import ASLEEP_S
 from p2pfl.node.components import Components
-from p2pfl.results.rules.phases import TRAINS
-from p2pfl.results.rules.wording import is_own_copy, limit_text
-from p2pfl.results.run_status import other_run_text, rough_time
-from p2pfl.results.sealer import Sealer
+from p2pfl.results.seals.rules.phases import TRAINS
+from p2pfl.results.seals.rules.wording import is_own_copy, limit_text
+from p2pfl.results.seals.run_status import other_run_text, rough_time
+from p2pfl.results.seals.sealer import Sealer
 from p2pfl.support.units import count_text, list_text, size_text
 
 _NAMED_MAX = 8

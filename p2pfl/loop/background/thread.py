@@ -19,10 +19,10 @@ from p2pfl.dashboard.attendance import Attendance
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.runtime import Runtime
-from p2pfl.models.keeper import Keeper
 from p2pfl.node import Node, member_status
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint, Evaluation
+from p2pfl.results.keeper import Keeper
 from p2pfl.runtime.privacy import Spending
 from p2pfl.runtime.stop import stop_reason
 from p2pfl.support.spool import tell

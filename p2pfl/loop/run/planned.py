@@ -28,7 +28,7 @@ from p2pfl.loop.run.pacing import Pacing
 from p2pfl.loop.run.place import Place
 from p2pfl.loop.script_model import ScriptModel
 from p2pfl.ports import Evaluation
-from p2pfl.results.rules import wording
+from p2pfl.results.seals.rules import wording
 from p2pfl.support.exit_status import partial_result
 
 log = logging.getLogger(__name__)

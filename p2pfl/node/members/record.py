@@ -13,7 +13,7 @@ One that is away stays so until it trains. Silence alone says nothing, in a larg
 slow line. In gossip each checkpoint has the record, and peers tell each other who is away.
 
 Gossip reads it to choose what to serve and to teach (`absence/`). Sealing asks it who is excluded;
-who must sign is a matter of the sites' statements (`results/rules/attendance.py`).
+who must sign is a matter of the sites' statements (`results/seals/rules/attendance.py`).
 """
 
 from __future__ import annotations

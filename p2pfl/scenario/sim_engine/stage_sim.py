@@ -27,8 +27,8 @@ from p2pfl.core.parameters.parts import Part
 from p2pfl.core.results.provenance import BEST, choose
 from p2pfl.core.wire.messages import Flow
 from p2pfl.learning.simulated.threads import one_thread
-from p2pfl.models.keeper import Keeper
 from p2pfl.node import Node
+from p2pfl.results.keeper import Keeper
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.engine.capacity import check_capacity
 from p2pfl.scenario.engine.churn import scenario_step_times

@@ -7,7 +7,7 @@ from p2pfl.core.replication.kinds import DocumentKind, declare, may_tell_of_data
 from p2pfl.core.replication.reader import Reader
 from p2pfl.errors import ConfigError, WireError
 from p2pfl.products.sums.rules.messages import DOCUMENTS
-from p2pfl.results.rules.statement import STATEMENT
+from p2pfl.results.seals.rules.statement import STATEMENT
 
 
 def words(data):

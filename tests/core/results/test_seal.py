@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from p2pfl.core.generations import age_of, is_behind
 from p2pfl.core.results.seal import Candidate, Receipt, Seal, Site, model_digest, pack, unpack_seal
 from p2pfl.errors import WireError
-from p2pfl.results.rules.plateau import PATIENCE_STEPS, Plateau
-from p2pfl.results.rules.statement import Statement, shifted, unpack_statement
+from p2pfl.results.seals.rules.plateau import PATIENCE_STEPS, Plateau
+from p2pfl.results.seals.rules.statement import Statement, shifted, unpack_statement
 from p2pfl.sim.host import SimSigner
 
 LAYOUT = "0" * 16

@@ -14,7 +14,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.products.tables.spec.spec_file import read_spec
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.products.tables.task import follower
-from p2pfl.results.rules.statement import unpack_statement
+from p2pfl.results.seals.rules.statement import unpack_statement
 from p2pfl.storage import state_files
 from p2pfl.storage.kept_models import list_models
 from p2pfl.support.system import is_open_to_others

@@ -22,7 +22,7 @@ from p2pfl.epochs.rules.model.records import pack, unpacker
 from p2pfl.epochs.rules.model.update import PackedUpdate, unpack_update
 from p2pfl.epochs.rules.plan.seats import Seat, SeatTable
 from p2pfl.errors import WireError
-from p2pfl.models.trainers import key_of
+from p2pfl.results.trainers import key_of
 
 _unpack_seat, _unpack_part = unpacker(Seat), unpacker(CallPart)
 """A record is signed as its receivers will read it, which turns some integers into floats."""

@@ -45,7 +45,7 @@ from p2pfl.epochs.rules.plan.progress import STARTS_PER_INCARNATION
 from p2pfl.epochs.rules.plan.remedies import Remedies
 from p2pfl.epochs.rules.plan.seats import Seats, SeatTable, heir_of
 from p2pfl.errors import WireError
-from p2pfl.models.trainers import key_of
+from p2pfl.results.trainers import key_of
 
 _BACKLOG = 2
 """A node that passes a stream on holds its author back once a neighbour lacks more updates."""

@@ -27,7 +27,7 @@ class MemberPhase(Enum):
     CLOSING = auto()
     """It sends its last updates, and waits for those of the present members, but for no others."""
     SEALING = auto()
-    """The present members sign the complete common model (`results/rules/sealing.py`)."""
+    """The present members sign the complete common model (`results/seals/rules/sealing.py`)."""
     SEALED = auto()
     """It stays until the other signers have the model, for `stop.wait_minutes` at most."""
     DONE = auto()

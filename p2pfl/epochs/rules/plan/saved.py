@@ -20,7 +20,7 @@ from p2pfl.epochs.rules.model.update import LogEntry
 from p2pfl.epochs.rules.plan.progress import DONE, STARTS_PER_INCARNATION
 from p2pfl.epochs.rules.plan.seats import Seat, Seats
 from p2pfl.errors import WireError
-from p2pfl.models.trainers import key_of
+from p2pfl.results.trainers import key_of
 
 _VERSION = "2:"
 _MAP_HEAD, _MAP_ENTRY = struct.Struct("<Q"), struct.Struct("<4sI?QQQ")

@@ -14,7 +14,7 @@ from p2pfl.core.wire.fields import ADDED, count_to, many, matches, parsed
 from p2pfl.core.wire.messages import Count, NodeId, Real
 from p2pfl.epochs.rules.model.records import Proof, pack
 from p2pfl.epochs.rules.model.snapshot import digest_of
-from p2pfl.models.trainers import key_of
+from p2pfl.results.trainers import key_of
 
 MEMBERS_MAX = 256
 """Further members are not counted."""

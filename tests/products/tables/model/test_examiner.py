@@ -7,8 +7,8 @@ from p2pfl.config import NodeConfig
 from p2pfl.products.tables.model.calibration import scale_sums
 from p2pfl.products.tables.model.examiner import Tally
 from p2pfl.products.tables.spec.fitting import fit_spec
-from p2pfl.results.answers import Answers, SealDraft
-from p2pfl.results.rules.statement import shifted
+from p2pfl.results.seals.answers import Answers, SealDraft
+from p2pfl.results.seals.rules.statement import shifted
 from tests.products.tables.made_up import learner, patients, site, trained
 from tests.tiers import extended_case
 
