@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import os
@@ -19,6 +20,7 @@ from pydantic import ValidationError
 from p2pfl import product_loader
 from p2pfl.access.choice import Choice, choose, work_of
 from p2pfl.access.codes import read_join
+from p2pfl.access.files import node_origin
 from p2pfl.build.options import TASK_OPTIONS, state_path
 from p2pfl.build.role import MakeLearner, Role, products
 from p2pfl.config import DeviceConfig, TableConfig
@@ -40,9 +42,9 @@ from p2pfl.node.peers.peer_settings import unlisted_classes
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Checkpoint, Discovery, Learner, PeerAnnouncement
 from p2pfl.storage import state_files
-from p2pfl.storage.checkpoint_file import newest
+from p2pfl.storage.checkpoint_file import NEWEST, newest
 from p2pfl.storage.identity import STUDY_FOLDER, device_path
-from p2pfl.support.presence import is_dir
+from p2pfl.support.presence import exists, is_dir
 from p2pfl.support.text import VALID_NAME, is_valid_name
 
 if TYPE_CHECKING:
@@ -191,11 +193,13 @@ def prepare(
         if ours.tag is None:  # a swarm with a given key announces its tag instead
             _check_name("swarm", config.swarm)
         _check_name("name", config.name)
-        chosen = ""
+        chosen, is_named = "", config.state_dir is not None
         if config.state_dir is None and "name" not in config.model_fields_set:
             path, chosen = device_path(config.swarm, config.name, learner.layout)
             config = config.model_copy(update={"state_dir": str(path)})
         work = work_of(config, learner.layout.digest if role.has_fixed_model else "")
+        if work and make_learner is None:
+            work = _work_so_far(role, state_path(config), is_named=is_named) or work
         choice = choose(config, ours, state_path(config), paired, work)
         # a member's command still names its first invitation when the swarm changes its model
         if invitation is not None and role.has_fixed_model and not choice.is_known:
@@ -223,6 +227,22 @@ def prepare(
         study=invitation.study if invitation else "",
         code=code,
     )
+
+
+def _work_so_far(role: Role, path: Path, *, is_named: bool) -> str:
+    """Return the work of a state directory if this start goes on with it, wherever its file is now.
+
+    A task with another model than the checkpoint's is refused later. A table's model follows its
+    columns, so there the label must be the same, in a directory that the user has named.
+    """
+    if not exists(path / NEWEST):
+        return ""
+    if not role.has_fixed_model:
+        recipes = json.loads(role.recipe or "{}"), state_files.read_task(path)
+        now, before = (one.get("table", {}).get("label") for one in recipes)
+        if not is_named or now != before:
+            return ""
+    return node_origin(path).work
 
 
 def _code(config: DeviceConfig, in_memory: object, *, is_loop: bool) -> str:

@@ -24,6 +24,13 @@ from tests.products.roster.clinics import Clinics
 from tests.products.study.studies import invitation_to
 
 LATER = SwarmKey(bytes(range(1, 17)))
+TASK = """
+from p2pfl.learning.datasets import digits
+from p2pfl.learning.numpy_learner import MLP
+def model(): return MLP(64, 10)
+def train_data(): return digits().train
+def test_data(): return digits().test
+"""
 
 
 async def key_after(devices, name, *peers, **options):
@@ -194,6 +201,22 @@ async def test_without_a_name_a_code_admits_only_to_the_work_of_its_node(devices
     assert await key_after(devices, "further", **unnamed) == key
     assert await key_after(devices, "ward", task="digits-numpy", **unnamed) != key
     assert await key_after(devices, "his", on="b", task="digits-numpy", **unnamed) != key
+
+
+async def test_a_state_directory_keeps_its_shared_key_in_a_new_release_folder(devices, tmp_path):
+    async def release(number):
+        (folder := tmp_path / f"release-{number}").mkdir()
+        task = written(folder / "task.py", TASK)
+        running = await devices.start("anna", task=str(task), swarm=None, key=None)
+        await come_true(lambda: running.status()["age"])
+        await running.stop()
+        return devices.ring("anna").key
+
+    key = await release(1)
+    ring, origin = devices.ring("anna"), files.node_origin(devices.paths["anna"])
+    shared = ring.with_members({"b" * 32: Member(name="boris", device="d" * 16)})
+    files.save_node_ring(devices.paths["anna"], shared, origin)
+    assert await release(2) == key
 
 
 def test_another_table_label_or_model_is_other_work(tmp_path, monkeypatch):
