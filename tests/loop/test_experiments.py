@@ -235,6 +235,36 @@ def test_loaded_weights_beside_a_long_training_need_a_choice(loops, keeps_own):
         assert result[2:] == pytest.approx(keeps_own * LOADED[2:], abs=0.01)
 
 
+EXPORT = np.random.default_rng(0).normal(0, 1, (20, 20)).astype(np.float32)
+
+
+def gossiping(name, weights, update, steps, after_s=0, **options):
+    """Each call of `mix` stands for 100 steps."""
+    sleep(after_s)
+    with join(weights, name=name, **options) as swarm:
+        for _ in range(steps // 100):
+            weights = swarm.mix(weights + update / np.float32(steps // 100), steps=100)
+    return weights
+
+
+def test_a_newcomer_that_loads_the_swarms_export_takes_its_present_model(loops):
+    loops.host("a", 0.01), loops.host("b", 0.01)
+    a = partial(gossiping, "a", np.zeros_like(EXPORT), 4 * EXPORT, 3000)
+    _, late = loops.together(a=a, b=partial(gossiping, "b", EXPORT, 0, 600, 20))
+    assert np.vdot(late, EXPORT) / np.vdot(EXPORT, EXPORT) > 2.5
+
+
+def test_no_count_of_steps_lets_loaded_weights_replace_an_unrelated_training(loops):
+    def late():
+        with pytest.raises(RunError, match=r"a has taken .* steps from new ones"):
+            gossiping("b", EXPORT, 0, 10**6, 12)
+
+    loops.host("a", 0.01), loops.host("b", 1e-5)
+    a = partial(gossiping, "a", np.zeros_like(EXPORT), EXPORT.T, 2000)
+    early, _ = loops.together(a=a, b=late)
+    assert early == pytest.approx(EXPORT.T, abs=0.1)
+
+
 def test_loaded_weights_do_not_give_way_to_the_checkpoint_of_another_training(loops):
     def again():
         with pytest.raises(StateError, match=r"look trained.*another training"):

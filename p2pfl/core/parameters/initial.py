@@ -7,10 +7,12 @@ mistake about an unusual initialisation ends in a refusal, and not in the loss o
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Layout, Vector
 
@@ -18,7 +20,7 @@ UNRELATED = 0.5
 """A model at this share of another's norm is unrelated to it, and their average is neither."""
 SAME_START = "load the same file at all members, or give them the same seed if they load none"
 """The cure for first weights that exclude each other."""
-_MARK_BITS, _MARKED_VALUES = 64, 1 << 16
+_MARK_BITS, _MARKED_VALUES, _PRESENT_VALUES = 64, 1 << 16, 1 << 12
 _CHANCE = 1e-6
 """How often a test may take a new array for a trained one."""
 _SHAPED_VALUES = 256
@@ -57,7 +59,10 @@ def beginning_of(layout: Layout, weights: Vector) -> Beginning:
     varied = [
         (one, _is_torchs(arrays, at)) for at, one in enumerate(arrays) if not _is_constant(one)
     ]
-    drawn_values = sum(one.size for one, is_torchs in varied if is_torchs)
+    # a short bias that has trained from zeros often lies within torch's bound by chance
+    drawn_values = sum(
+        one.size for one, is_torchs in varied if is_torchs and (one.ndim > 1 or _is_uniform(one))
+    )
     loaded = sum(one.ndim < 2 and not (is_torchs or _is_uniform(one)) for one, is_torchs in varied)
     has_new_vectors, is_evident = not loaded, bool(loaded)
     with_new_bias = [one for one, bias in pairwise(arrays) if bias.size > 1 and not bias.any()]
@@ -159,6 +164,23 @@ def mark_of(matrices: list[Vector]) -> int:
         for part in parts:
             sums += np.bincount(np.arange(part.size) % _MARK_BITS, part, _MARK_BITS)
     return int.from_bytes(np.packbits(sums > 0).tobytes())
+
+
+def present_mark(layout: Layout, read: Callable[[NDArray[np.intp]], Vector]) -> int:
+    """Return a mark of a model as it is now, or 0; `read` returns its values at some places."""
+    ends = accumulate(entry.size for entry in layout.entries)
+    spans = [
+        (end - entry.size, end)
+        for entry, end in zip(layout.entries, ends, strict=True)
+        if len(entry.shape) > 1 and entry.size and end <= layout.trained_size
+    ]
+    parts = [
+        read(np.arange(first, end, (end - first) // _PRESENT_VALUES + 1))
+        for first, end in spans or [(0, layout.size)]
+    ]
+    if sum(one.size for one in parts) < _SHAPED_VALUES:  # so few may well be alike by chance
+        return 0
+    return mark_of([one / (np.linalg.norm(one) or 1) for one in parts])
 
 
 def are_unrelated(mark: int, other: int) -> bool:

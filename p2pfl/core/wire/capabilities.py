@@ -50,6 +50,8 @@ class Capability(IntFlag):
     """Reads the extension `experiment`; announced by nodes, but not by commands."""
     SOURCES = 1 << 21
     """Reads the extension `sources`, and a lockstep's notes from `place` on; as `EXPERIMENTS`."""
+    PRESENT_MARK = 1 << 38
+    """Reads the extension `present`; as `EXPERIMENTS`."""
     DENIALS = 1 << 26
     """Reads the extension `denied`; announced where `RETIREMENTS` is."""
     SWARM_RATE = 1 << 34

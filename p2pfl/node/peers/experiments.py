@@ -4,6 +4,7 @@
     is in another experiment (`core/results/experiment`)  do not mix
     has a model that this name has trained on other rows  do not mix; likewise by another program
     is a task that holds out other rows of this table     do not mix
+    has trained for long a model like the loaded one      mix as two states of one training
     began from other weights that may be trained too      do not mix, and the newer loop stops
     began from new weights, and has taken few steps       take the loaded ones, whose age is raised
     began from new weights, and has taken many            do not mix, and a loop that loaded stops
@@ -14,7 +15,8 @@ A member without data follows the trainers. Once none of its experiment is left,
 up for that of another. In a run by epochs it holds no model of its own, and serves any experiment.
 
 The extensions `experiment` and `sources` ride on all packets, but on the updates of such a run only
-until both ends agree. Tasks that load no weights and know no split send none.
+until both ends agree. Tasks that load no weights and know no split send none. `present` goes only
+to a peer that may have loaded an export of this node's model.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ import numpy as np
 from p2pfl.core.generations import age_of, generation_of, is_behind, leading_steps, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.initial import SAME_START, are_unrelated, beginning_of
+from p2pfl.core.parameters.initial import SAME_START, are_unrelated, beginning_of, present_mark
 from p2pfl.core.results.experiment import (
     UNKNOWN_ROWS,
     Experiment,
@@ -50,7 +52,7 @@ from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
-_EXTENSION, _SOURCES_EXTENSION = "experiment", "sources"
+_EXTENSION, _SOURCES_EXTENSION, _PRESENT_EXTENSION = "experiment", "sources", "present"
 _NEWCOMER_AGE = 0.1
 """A model with less than this share of another's age is replaced, and not averaged."""
 _RAISES_MAX = 3
@@ -101,6 +103,8 @@ class _Peer:
         sources: as last stated; exchanges leave them out once the two have met, to save bytes.
         is_in_run: it trains by epochs or in lockstep.
         raises: how often this node has raised its age above the peer's.
+        is_rival: only one of the two has loaded weights, and the other had trained for long when
+            they met. No later count of steps settles that.
         apart_since: None while the two mix.
     """
 
@@ -111,9 +115,11 @@ class _Peer:
     sources: bytes = b""
     is_command: bool = False
     reads_sources: bool = False
+    reads_present: bool = False
     has_data: bool = True
     is_in_run: bool = False
     raises: int = 0
+    is_rival: bool = False
     apart_since: float | None = None
     has_warned: bool = False
 
@@ -216,6 +222,9 @@ class Experiments:
         is_due = known.reads_sources and (not is_known or self.differs(peer))
         if is_due and (data := pack_sources(stated)):
             found[_SOURCES_EXTENSION] = data
+        has_settled = steps_of(self.state.age) > SETTLING_STEPS
+        if known.reads_present and has_settled and (theirs is None or self._is_disputed(known)):
+            found[_PRESENT_EXTENSION] = self._present_mark().to_bytes(8)
         return found
 
     def on_packet(self, packet: Packet) -> None:
@@ -226,6 +235,7 @@ class Experiments:
             put_bounded(self._peers, packet.sender, peer, self.limit, self.table.kept)
         peer.is_command = not packet.capabilities & Capability.EXPERIMENTS.value
         peer.reads_sources = bool(packet.capabilities & Capability.SOURCES.value)
+        peer.reads_present = bool(packet.capabilities & Capability.PRESENT_MARK.value)
         data = packet.extensions.get(_EXTENSION)
         if data is None and peer.experiment is None and not (self.own.keys or self.own.loaded):
             return
@@ -240,10 +250,11 @@ class Experiments:
                 self.recorder.counters.count_peer_fault(packet.sender, str(error))
                 return
             peer.sources = sources
-            self._follow(packet.sender, peer, peer.experiment)
+            present = int.from_bytes(packet.extensions.get(_PRESENT_EXTENSION, b"")[:8])
+            self._follow(packet.sender, peer, peer.experiment, present)
         self._tell_if_apart(packet, peer)
 
-    def _follow(self, node: str, peer: _Peer, theirs: Experiment) -> None:
+    def _follow(self, node: str, peer: _Peer, theirs: Experiment, present: int) -> None:
         is_host = not self.learner.has_data
         if self.learner.is_loop and not self.own.place and self._with_other_rows(peer):
             self._take_own_sources(theirs)
@@ -255,6 +266,8 @@ class Experiments:
             return  # it is not known yet whose model that member will hold
         if self._with_other_rows(peer):
             return
+        if present and self._has_loaded_export(peer, theirs, present):
+            self.own = self.own.begun_as(theirs)
         if self._has_loaded_other(peer):
             what = f"your model and that of {peer.name} began from unrelated weights"
             self.refuse(f"{what}, which may both be trained", peer.age)
@@ -316,6 +329,21 @@ class Experiments:
 
     # --- loaded weights ---------------------------------------------------------------------------
 
+    def _present_mark(self) -> int:
+        return present_mark(self.learner.layout, self.state.weights.at)
+
+    def _is_disputed(self, peer: _Peer) -> bool:
+        return self._is_contested(peer) or self._has_loaded_other(peer)
+
+    def _has_loaded_export(self, peer: _Peer, theirs: Experiment, present: int) -> bool:
+        """Whether the loaded weights are a state of the peer's training, by its present mark."""
+        if peer.raises or not (self.own.loaded and self.can_replace and self._is_disputed(peer)):
+            return False
+        # if both have loaded weights, only one of them may take the other's beginning
+        if is_behind(peer.age, self.state.age, 1 if theirs.loaded else _NEWCOMER_AGE):
+            return False
+        return bool(own := self._present_mark()) and not are_unrelated(own, present)
+
     def _has_loaded_other(self, peer: _Peer) -> bool:
         """Whether the two models began from unrelated weights, and neither from new ones."""
         theirs = peer.experiment.loaded_mark if peer.experiment else 0
@@ -357,14 +385,14 @@ class Experiments:
         if not self._is_contested(peer):
             return False
         new, loaded = self._ages(peer)
-        return steps_of(new) > 0 and not is_behind(new, loaded, _NEWCOMER_AGE)
+        return steps_of(new) > 0 and (peer.is_rival or not is_behind(new, loaded, _NEWCOMER_AGE))
 
     def _outrank(self, peer: _Peer) -> None:
         state, steps = self.state, steps_of(peer.age)
         if not self._would_spoil(peer):
             return
-        has_few_steps = steps <= max(SETTLING_STEPS, steps_of(state.age))
-        if (has_few_steps or peer.raises) and peer.raises < _RAISES_MAX:
+        peer.is_rival = (steps > SETTLING_STEPS and not peer.raises) or peer.raises >= _RAISES_MAX
+        if not peer.is_rival:
             peer.raises += 1
             log.info("the loaded weights replace those of %s, which began from new ones", peer.name)
             state.weights.age = age_of(generation_of(state.age), leading_steps(peer.age))

@@ -180,6 +180,7 @@ class Rpc:
             self.learner, self.peers, self.recorder, self.config.limits.max_peers
         )
         self.announced |= (Capability.EXPERIMENTS | Capability.SOURCES).value
+        self.announced |= Capability.PRESENT_MARK.value
         self.weights_riders += [self.experiments, self.first_weights]
         if not self.learner.has_data:
             self.announced |= Capability.NO_DATA.value

@@ -52,7 +52,7 @@ def trained(arrays):
 def test_training_shows_under_every_initialisation(matrix, bias):
     new, other = (beginning(network(matrix, bias, seed)) for seed in (0, 1))
     later = beginning(trained(network(matrix, bias)))
-    if bias != "none" or matrix in ("torch", "xavier"):
+    if bias == "zeros" or matrix in ("torch", "xavier"):
         assert (new.loaded, other.loaded) == (0, 0)
         assert are_unrelated(new.mark, other.mark)
         assert later.loaded
@@ -61,6 +61,12 @@ def test_training_shows_under_every_initialisation(matrix, bias):
         assert are_unrelated(new.loaded_mark, later.loaded_mark)
         rounded = beginning([np.float16(one) for one in network(matrix, bias)])
         assert not are_unrelated(new.loaded_mark, rounded.loaded_mark)
+
+
+def test_short_biases_within_torchs_bound_vouch_for_no_matrix_but_a_matrix_does():
+    assert beginning(network("he", "torch")).loaded
+    embedding = np.random.default_rng(0).normal(size=(50, 64))
+    assert not beginning([embedding, *network("torch", "torch")]).loaded
 
 
 def test_a_single_bias_does_not_make_a_regression_new():
