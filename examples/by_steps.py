@@ -3,7 +3,7 @@
 python examples/by_steps.py 01234 --wait-for 2     # on one device, or in one terminal
 python examples/by_steps.py 56789 --wait-for 2     # on another
 
-After a finished run, add --no-resume to begin anew, or --resume to train on.
+To run it again, add --no-resume to begin anew, or --resume to go on.
 """
 
 import argparse

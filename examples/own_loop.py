@@ -3,7 +3,7 @@
 python examples/own_loop.py 01234 --wait-for 2     # in one terminal
 python examples/own_loop.py 56789 --wait-for 2     # in another; on another device, add --join CODE
 
-After a finished run, add --no-resume to begin anew, or --resume to train on.
+To run it again, add --no-resume to begin anew, or --resume to go on.
 """
 
 import argparse

@@ -30,6 +30,7 @@ settings.load_profile("p2pfl")
 
 # tests start many nodes: each would compile p2pfl anew where Python is told to keep no bytecode
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+os.environ.pop("P2PFL_RESUME", None)
 
 # A shell script ignores Ctrl-C in its background jobs, and every process that a test starts would
 # inherit that. A handler is not inherited, so they get the default.

@@ -113,7 +113,6 @@ class LockstepMember:
             position=Position(0, steps_of(self.state.age), model),
             adds=adds,
             place=experiment.place,
-            program=experiment.program_key if experiment.place else 0,
             loaded=first.loaded,
             loaded_mark=first.loaded_mark.to_bytes(8) if first.loaded_mark else b"",
         )

@@ -29,11 +29,11 @@ from p2pfl.learning.task import is_module
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner, as_list
 from p2pfl.loop.background.runtime import RUNTIME
-from p2pfl.loop.background.sequel import recipe_of
-from p2pfl.loop.background.start import IF_JOINT_RUN, LoopStart
+from p2pfl.loop.background.start import IF_FOUND, IF_JOINT_RUN, LoopStart
 from p2pfl.loop.gossip.gossip import GossipLoop
 from p2pfl.loop.lockstep.lockstep import lockstep_config, share_of
 from p2pfl.loop.swarm import Swarm
+from p2pfl.support.text import VALID_NAME, is_valid_name
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +55,7 @@ def join(
     key: str | None = None,
     join: str | None = None,
     resume: bool | None = None,
+    run: str | None = None,
     age: int = 0,
     result: str | None = None,
     members: int | None = None,
@@ -77,15 +78,14 @@ def join(
     `Swarm.epochs` gives all members one schedule, one end and one model. A loop without it gossips,
     which is for training without an end, or in robust mode.
 
-    An unfinished run continues from the node's checkpoint if it has the same rows or, where they
-    are not known, the same script and command line. After a finished one, a new model in the same
-    process begins anew, as the next fold must, and a new process has to give `resume`.
+    A new process that finds the node's checkpoint has to give `resume`. After a finished run, a new
+    model in the same process begins anew, as the next fold must.
     The node saves and leaves when the program ends, or on `Swarm.close`. A second call with the
     same swarm and name replaces the first node.
 
     With `members`, the loops train in *lockstep*, for runs that must repeat exactly: `join` waits
     until all are there, `Swarm.step` waits at the end of each round, and all end with one model.
-    A lockstep starts from the weights in `model`, unless it has crashed or `resume` is True.
+    After a finished lockstep, the next starts from the weights in `model` unless told to resume.
 
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
@@ -103,7 +103,9 @@ def join(
             file; see `Swarm.private_backward`.
         key, join, options: as for `start_node`, without those that concern a task file.
         resume: True continues from the node's checkpoint, False from the weights in `model`, which
-            may then have other shapes than before.
+            may then have other shapes than before. For the first join of a process, the
+            environment variable P2PFL_RESUME can say it, as 1 or 0.
+        run: names this run, such as a fold. It mixes with and resumes no run of another name.
         age: the local steps that those weights count for. Nodes whose model has less than a tenth
             of that take it over. All others average with them, so they must be of one training.
         result: "mean", "shared", "latest" or "best", in place of the choice of `Swarm.result`.
@@ -130,6 +132,8 @@ def join(
         raise ConfigError(f"join: age is {age!r}, expected a count of steps >= 0")
     if resume not in (None, True, False, IF_JOINT_RUN):
         raise ConfigError(f"join: resume is {resume!r}, expected True, False or None")
+    if run is not None and not (isinstance(run, str) and is_valid_name("run", run)):
+        raise ConfigError(f"join: run is {run!r}, expected a text such as 'fold-1': {VALID_NAME}")
     if result not in (None, MEAN, LATEST, SHARED, BEST):
         raise ConfigError(
             f"join: result is {result!r}, expected 'mean', 'latest', 'shared', 'best' or None"
@@ -219,6 +223,9 @@ def join(
 
     identity = state_path(config).absolute(), join
     earlier_joins = RUNTIME.get().earlier
+    # a later join of the process is the next fold, which must not go on from this one
+    if resume is None and identity not in {*earlier_joins, *RUNTIME.get().joined}:
+        resume = RUNTIME.get().resume() and IF_FOUND
 
     def connect(given: Any) -> Prepared:
         ready = prepare(config, key, join=join, make_learner=partial(make_learner, given))
@@ -245,8 +252,7 @@ def join(
         resume=resume,
         age=age,
         next_run=config.stop.next_run,
-        recipe=recipe_of(model, as_list(optimizer)),
-        program=RUNTIME.get().program((key, join)),
+        run=run or "",
         has_stepped=model is None,
     )
     return Swarm(

@@ -28,9 +28,8 @@ from p2pfl.errors import (
     memory_errors,
 )
 from p2pfl.loop.background.learner import LoopLearner, as_list
-from p2pfl.loop.background.rows import LoaderRows
 from p2pfl.loop.background.runtime import RUNTIME, Runtime
-from p2pfl.loop.background.sequel import ENDED, Earlier, other_rows
+from p2pfl.loop.background.sequel import ENDED, Earlier
 from p2pfl.loop.background.start import LoopStart
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
@@ -81,7 +80,7 @@ class Session:
         self.loop: Loop
         self.counter: Counter | None = None
         self.together: Together | None = None
-        self.is_closed = self.has_stepped = self._has_other_rows = False
+        self.is_closed = self.has_stepped = False
         self.harmless_errors = standing_errors()
         if model is not None:
             self.start(model)
@@ -143,17 +142,8 @@ class Session:
         loader: Iterable[Any] = range(0),
         each_step: Any = None,
         each_epoch: Any = None,
-        *,
-        data: Any = None,
     ) -> Counter:
-        """Replace the gossip with a run, and wait for its members.
-
-        Args:
-            data: the loader of a trainer, which draws its batches itself.
-
-        Raises:
-            StateError: the node has resumed a run unasked, but the loader lacks some of its rows.
-        """
+        """Replace the gossip with a run, and wait for its members."""
         from p2pfl.loop.run.counter import Counter
         from p2pfl.loop.run.loop import EpochsLoop
         from p2pfl.loop.run.planned import Lifecycle
@@ -178,7 +168,8 @@ class Session:
         by_step = [Scheduler(one, "each_step", call) for one in as_list(each_step)]
         by_epoch = [Scheduler(one, "each_epoch", call) for one in as_list(each_epoch)]
         wait_for = members_for(thread.node.config, wait_for)
-        self._take_rows(loader if data is None else data)
+        if self._origin.run:  # members that a relay connects hear of no experiment
+            learner.compare_run(self._origin.run)
         gossip.settle()
         run = begin_run(thread, learner, plan, loader, 1 if self.runtime.is_alone else wait_for)
         lifecycle = Lifecycle(self.model, thread, learner, run, self.checked, quiet=self.quiet)
@@ -189,25 +180,9 @@ class Session:
             self.counter.note("best", ())
         self.loop.begin()
         self.together = Together(self.counter, thread)
-        self._origin.on_run(run.number, is_resumed=run.is_resumed)
+        self._origin.on_run(is_resumed=run.is_resumed)
         follow_opacus(learner, lifecycle, thread.state.own_steps)
         return self.counter
-
-    def _take_rows(self, loader: Any) -> None:
-        thread, learner = self.started(), self.learner
-        # even a hash of private records would have no noise
-        is_private = learner.budget is not None or learner.has_own_noise
-        given = LoaderRows(None if is_private else loader)
-        if (before := self._origin.assumed_rows) is not None and not given.include(before):
-            self._has_other_rows = True
-            self.close("error", sync=False)
-            raise other_rows(before, given.rows)
-
-        async def note() -> None:
-            tells = thread.node.config.tells_of_absences
-            thread.node.experiments.on_plan(given.rows, tells=tells)
-
-        thread.call(note)
 
     @contextmanager
     def checked(self, *, is_step: bool = False) -> Iterator[Loop]:
@@ -271,12 +246,7 @@ class Session:
             experiments = self.thread.node.experiments
             if not experiments.refusal:  # the next start is a second try, and not the next fold
                 self.runtime.earlier[self._identity] = Earlier(
-                    self._member,
-                    has_ended,
-                    experiments.own,
-                    is_partial,
-                    self.has_stepped,
-                    self._has_other_rows,
+                    self._member, has_ended, experiments.own
                 )
             if self.loop.end == "partial" and not is_partial:
                 self.runtime.unraised[self._identity] = os.getpid()

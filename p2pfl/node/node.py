@@ -391,7 +391,6 @@ class Node:
         )
         self.experiments = Experiments(
             own=experiment,
-            name=self.config.name,
             learner=self.learner,
             state=self.state,
             table=self.peers,

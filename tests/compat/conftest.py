@@ -48,4 +48,5 @@ def release(request, tmp_path, monkeypatch):
             secret.chmod(0o600)  # git keeps no mode
     monkeypatch.chdir(folder)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("P2PFL_RESUME", "1")  # the stored scripts stay as they were
     return request.param

@@ -115,8 +115,8 @@ async def test_a_new_node_without_a_swarms_name_takes_the_key_of_its_work(go_hom
 @pytest.mark.parametrize(
     ("state", "fields"),
     [
-        ("loops/gossip", ["experiment.loaded_mark", "experiment.program.1.1"]),
-        ("loops/epochs", ["experiment.recipe.1.1", "experiment.rows.digest"]),
+        ("loops/gossip", ["experiment.loaded_mark"]),
+        ("loops/epochs", ["experiment.keys.0", "experiment.sources.0.1"]),
         ("fold", ["experiment.mark", "experiment.sources.0.1", "experiment.split.ranked.table"]),
         ("overfitted", ["beaten_by", "baseline.is_current"]),
         ("absent", ["keeps_absent"]),
@@ -127,6 +127,9 @@ def test_a_checkpoint_is_read_with_every_field(release, state, fields):
     written = leaves(json.loads(read_about(Path(state, NEWEST))["provenance"]))
     assert all(written[f".{name}"] for name in fields)
     now = leaves(json.loads(json.dumps(stored_fields(newest(Path(state)).saved.provenance))))
+    # the hashes by which 0.19 guessed whether to resume are the only fields that nothing reads
+    hashes = tuple(f".experiment.{name}" for name in ("recipe", "program", "rows"))
+    written = {path: value for path, value in written.items() if not path.startswith(hashes)}
     assert written.items() <= now.items()  # exactly, since the marks have 64 bits
 
 
@@ -169,7 +172,7 @@ async def test_a_task_goes_on_with_its_split_and_refuses_another(next_fold):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gossip", "epochs"])
-def test_an_unfinished_loop_resumes_unasked_by_its_program_or_its_rows(release, monkeypatch, kind):
+def test_an_unfinished_loop_resumes_when_it_is_told_to(release, monkeypatch, kind):
     pytest.importorskip("torch", reason="torch is missing")
     before, found = newest(Path("loops", kind)).saved, []
 
@@ -178,15 +181,17 @@ def test_an_unfinished_loop_resumes_unasked_by_its_program_or_its_rows(release, 
         raise KeyboardInterrupt
 
     monkeypatch.setattr(sys, "argv", ["loop.py", kind])
+    monkeypatch.delenv("P2PFL_RESUME")
+    with pytest.raises(StateError, match="a run that has not ended"):
+        runpy.run_path("loop.py", {"on_step": on_step}, "__main__")
+    monkeypatch.setenv("P2PFL_RESUME", "1")
     with pytest.raises(KeyboardInterrupt):
         runpy.run_path("loop.py", {"on_step": on_step}, "__main__")
     assert np.concatenate(found) == pytest.approx(before.weights)
-    now = newest(Path("loops", kind)).saved
-    assert bytes(now.learner["starts"]) == bytes(before.learner["starts"]), "known by BLAKE3"
 
 
 @pytest.mark.slow
-def test_a_lockstep_that_has_crashed_goes_on_since_it_knows_its_first_weights(release, monkeypatch):
+def test_a_lockstep_that_has_crashed_goes_on_when_it_is_told_to(release, monkeypatch):
     pytest.importorskip("torch", reason="torch is missing")
     before, found = newest(Path("loops/lockstep")).saved, []
 

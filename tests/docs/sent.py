@@ -61,10 +61,10 @@ CLAIMS = [
         SharedUpdates: payload
         status: distance sketch
         RoundNote: loaded loaded_mark
-        extension: first
+        extension: first present
         """,
     ),
-    claim("a checksum of its loader", "weights", "extension: sources RoundNote: program programs"),
+    claim("a checksum of its rows", "weights", "extension: sources"),
     claim("second moments", "second moments", "extension: moments"),
     claim(
         "name, address",

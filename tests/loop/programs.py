@@ -23,16 +23,6 @@ def forget_earlier_joins():
     RUNTIME.get().earlier.clear()
 
 
-def started_with(arguments, program, *given, **options):
-    """Return a program that has this command line; a simulated one has none by itself."""
-
-    def started():
-        RUNTIME.set(replace(RUNTIME.get(), program=lambda _: (("command line", arguments),)))
-        return program(*given, **options)
-
-    return started
-
-
 def polling(condition):
     """Iterate while the condition does not hold, in virtual time."""
     for _ in range(10_000):
@@ -62,11 +52,16 @@ def virtually(test):
 
 
 class Loops:
-    """A world whose hosts are made when a program first runs on them, by their name."""
+    """A world whose hosts are made when a program first runs on them, by their name.
+
+    Attributes:
+        resume: see `Runtime`. By default, a program that is started again resumes.
+    """
 
     def __init__(self, seed=0, conditions=None, events=None, signs=False, overhead=1.0):
         self.exits = ExitStack()
         self._runtimes = {}
+        self.resume = lambda: True
         self.events = Events() if events is None else events
         self.world = World(
             seed=seed,
@@ -102,7 +97,8 @@ class Loops:
 
         def main():
             with ExitStack() as exits:
-                RUNTIME.set(runtime_of(world, host, exits, task.cancel))
+                runtime = runtime_of(world, host, exits, task.cancel)
+                RUNTIME.set(replace(runtime, resume=self.resume))
                 return program()
 
         task = world.loop.create_task(

@@ -171,7 +171,7 @@ def test_a_restart_that_has_lost_most_steps_ends_partial_until_a_next_run():
                 alone(fails_at=fails_at)
             disk.newest = disk.previous = None
             disk.models.clear()
-        return alone(), alone(resume=True), alone(next_run=True)
+        return alone(), alone(resume=True), alone(resume=True, next_run=True)
 
     ((first, again, following),) = loops.together(a=program)
     assert first.shortfall == again.shortfall == "a lost 35 of its 40 steps"

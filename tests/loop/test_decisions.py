@@ -126,20 +126,21 @@ def test_the_first_start_after_a_restore_goes_on_from_that_model(loops, caplog, 
     with loops.join("a", spoilt, resume=True if options else None):
         np.testing.assert_array_equal(node_of(loops, "a").state.x, good)
     assert "goes on from the model of `p2pfl restore`" in caplog.text
-    with loops.join("a", good + 1, **options):
+    with loops.join("a", good + 1, resume=False):
         np.testing.assert_array_equal(node_of(loops, "a").state.x, good + 1)
     assert not re.search(r"age \d{9}", caplog.text)
 
 
 @virtually
-def test_a_file_from_before_a_live_restore_does_not_undo_it(loops, caplog):
+def test_a_file_from_before_a_live_restore_does_not_undo_it(loops):
     good, spoilt, choice = spoil(loops)
     with loops.join("a", spoilt) as a:
         older = train([a], spoilt, 5)
         wait(lambda: restore(node_of(loops, "a"), choice, is_study=False))
-    with loops.join("a", older):
+    with pytest.raises(StateError, match="resume=True"):
+        loops.join("a", older)
+    with loops.join("a", older, resume=True):
         np.testing.assert_allclose(node_of(loops, "a").state.x, good, atol=0.1)
-    assert "a restored model has come since the last start" in caplog.text
 
 
 @pytest.mark.slow

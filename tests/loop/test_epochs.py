@@ -227,7 +227,7 @@ def test_a_restart_with_only_the_remaining_epochs_is_refused(loops):
         fails_after(2)()
         with pytest.raises(ConfigError, match="planned with 100 batches, but these epochs have 40"):
             Script("a", count=2)()
-        return len(Script("a")().seen)
+        return len(Script("a", options={"resume": True})().seen)
 
     assert loops.together(a=program) == [40]
 

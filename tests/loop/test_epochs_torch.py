@@ -12,7 +12,7 @@ from torch.optim import lr_scheduler as schedulers
 from torch.utils.data import DataLoader, SubsetRandomSampler, TensorDataset
 
 from p2pfl.errors import ConfigError
-from tests.loop.programs import join
+from tests.loop.programs import forget_earlier_joins, join
 
 EPOCHS, BATCHES = 4, 6
 
@@ -99,6 +99,7 @@ def test_a_restart_goes_on_in_the_schedule(loops, when):
     def program():
         with pytest.raises(OSError):
             train(one_cycle, when, fails_at=2)
+        forget_earlier_joins()
         return train(one_cycle, when)[1]
 
     plain = train(one_cycle, when, is_joined=False)[1]

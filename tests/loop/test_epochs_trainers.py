@@ -121,6 +121,8 @@ def test_a_fast_trainer_goes_on_after_an_interruption(loops, tmp_path, caplog, l
         fast()
         if resumes:
             again.resumes = max(int(path.stem[-2:]) for path in fast.folder.glob("*2[4-9]*"))
+        else:
+            again.joins = again.joins | {"resume": True}
         again()
 
     loops.together(fast=twice, slow=slow)

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -58,19 +59,6 @@ def test_a_new_model_after_a_finished_run_begins_anew(loops, wait_for):
     assert list(map(trained, results)) == [{(number, "a")} for number in range(FOLDS)]
 
 
-@pytest.mark.parametrize("wait_for", [None, 1])
-def test_a_new_process_must_say_whether_it_continues_a_finished_run(loops, wait_for):
-    def unasked():
-        with pytest.raises(StateError, match=r"finished a run.*resume=False.*resume=True"):
-            fold("a", 1, wait_for=wait_for)
-
-    run = partial(fold, "a", wait_for=wait_for)
-    programs = partial(run, 0), unasked, partial(run, 1, resume=True), partial(run, 2, resume=False)
-    _, _, continued, anew = in_turn(loops, *programs)
-    assert trained(continued) == {(0, "a"), (1, "a")}
-    assert trained(anew) == {(2, "a")}
-
-
 def test_a_program_that_keeps_its_weights_trains_on(loops):
     def program():
         return fold("a", 1, first=fold("a", 0))
@@ -91,7 +79,7 @@ def test_a_first_call_of_mix_does_not_continue_a_finished_run(loops):
 
 
 @pytest.mark.parametrize("wait_for", [None, 1])
-def test_an_unfinished_run_resumes(loops, wait_for):
+def test_a_restart_in_a_simulation_resumes(loops, wait_for):
     run = partial(fold, "a", wait_for=wait_for)
     _, result = in_turn(loops, partial(run, 0, fails=True), partial(run, 1))
     assert trained(result) == {(0, "a"), (1, "a")}
@@ -119,7 +107,7 @@ def test_the_next_fold_does_not_go_on_from_a_partial_one(loops):
     def remaining():
         with pytest.raises(PartialResultError):
             fold("a", 0, wait_for=2)
-        with pytest.raises(StateError, match="has ended partial"):
+        with pytest.raises(StateError, match="a run that has not ended"):
             fold("a", 1, wait_for=1)
 
     loops.together(a=remaining, b=partial(fold, "b", 0, 60, 2, fails=True))
@@ -157,11 +145,9 @@ def test_a_trial_does_not_resume_a_pruned_one(loops):
 
     def search():
         trial(0.1, KeyboardInterrupt)
-        with pytest.raises(StateError, match=r"had lr 0\.1, which is now 0\.2"):
-            trial(0.2, KeyError)
         for resume in (True, False):
-            with pytest.raises(StateError, match="left its last run before the end"):
-                trial(0.1, KeyError)
+            with pytest.raises(StateError, match="a run that has not ended"):
+                trial(0.2, KeyError)
             trial(0.1, KeyError, resume=resume)
 
     loops.together(a=search)
@@ -265,14 +251,6 @@ def test_no_count_of_steps_lets_loaded_weights_replace_an_unrelated_training(loo
     assert early == pytest.approx(EXPORT.T, abs=0.1)
 
 
-def test_loaded_weights_do_not_give_way_to_the_checkpoint_of_another_training(loops):
-    def again():
-        with pytest.raises(StateError, match=r"look trained.*another training"):
-            loading(0)
-
-    in_turn(loops, partial(fold, "a", 0, fails=True), again)
-
-
 def test_an_experiment_survives_the_wire_and_damage_is_refused():
     experiment = Experiment((1, 2), (3,), 2, 0)
     data = pack_experiment(experiment, 40)
@@ -283,6 +261,8 @@ def test_an_experiment_survives_the_wire_and_damage_is_refused():
     experiment = Experiment((1, 2), (3,), 2, 0, loaded_mark=2**63, sources=((4, 5), (6, 7)))
     sources = pack_sources(experiment)
     assert unpack_experiment(data, sources) == (experiment, 40)
+    provisional = pack_sources(replace(experiment, sources=((4, 5), (6, 0), (6, 7))))
+    assert unpack_experiment(data, provisional)[0].sources == ((4, 5),)
     for damaged in (sources[:3], sources[:-1], sources + bytes(400)):
         with pytest.raises(WireError):
             unpack_experiment(data, damaged)

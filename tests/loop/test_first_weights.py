@@ -1,8 +1,6 @@
 """What the members of a run begin with, and what they say if they cannot begin."""
 
 from functools import partial
-from hashlib import blake2b
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -11,11 +9,9 @@ from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from p2pfl.errors import PartialResultError, RunError
-from p2pfl.ports import unpack_json
 from p2pfl.sim.threads import sleep
-from p2pfl.storage.model_file import LOOP_STARTS
 from tests.loop.epochs import add_host
-from tests.loop.programs import forget_earlier_joins, join, virtually
+from tests.loop.programs import join
 
 
 def network(seed=0):
@@ -126,22 +122,3 @@ def test_a_random_buffer_that_differs_is_named_during_the_wait(loops, caplog):
 def test_a_member_that_finds_nobody_is_told_that_the_run_may_be_over(loops, caplog):
     loops.together(a=partial(begin, "a", network(), wait_minutes=2))
     assert caplog.text.count("If they have ended the run already") == 1
-
-
-@virtually
-def test_first_weights_that_a_checkpoint_knows_by_blake2b_are_recognised(loops, monkeypatch):
-    def known_starts():
-        forget_earlier_joins()
-        with loops.join("a", weights, resume=True) as swarm:
-            swarm.mix(weights + 1)
-            return unpack_json(swarm._session.learner.notes[LOOP_STARTS])[0]
-
-    weights = np.arange(5, dtype=np.float32)
-    older = blake2b(weights.data, digest_size=8).hexdigest()
-    loops.use("a")
-    with monkeypatch.context() as patched:
-        hashed = SimpleNamespace(hexdigest=lambda _: older)
-        patched.setattr("p2pfl.loop.background.start.blake3", lambda _: hashed)
-        assert known_starts() == [older]
-    (digest,) = known_starts()
-    assert digest != older

@@ -229,6 +229,7 @@ def test_steps_beyond_the_announced_ones_stay_out_of_the_result(loops, caplog):
     assert caplog.text.count("further steps do not enter its result") == 1
 
 
+@pytest.mark.usefixtures("untold")
 def test_a_second_run_starts_from_the_programs_weights_and_replaces_the_result(loops):
     async def script():
         for steps in (20, 10):

@@ -301,7 +301,7 @@ def test_loss_kills_and_returns_end_in_one_model(seed):
 
 
 @pytest.mark.parametrize("resume", [None, True])
-def test_after_a_power_cut_at_all_members_they_go_on_from_a_checkpoint(loops, caplog, resume):
+def test_after_a_power_cut_at_all_members_they_go_on_from_a_checkpoint(loops, resume):
     async def story():
         runs = [run(loops, *one, checkpoint_every_s=0.1) for one in (("a", EAST), ("b", NORTH))]
         await kill_after_round(loops, "a", 4)
@@ -315,4 +315,3 @@ def test_after_a_power_cut_at_all_members_they_go_on_from_a_checkpoint(loops, ca
     assert_one_model(outcomes)
     assert min(saved) >= 10 * RATE
     assert min(outcomes[0].weights[:2] - saved) >= 9 * RATE
-    assert caplog.text.count("this node has crashed in a lockstep") == (1 if resume else 2)

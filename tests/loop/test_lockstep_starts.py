@@ -10,7 +10,7 @@ import torch
 from p2pfl.errors import LockstepError, PartialResultError, StateError
 from p2pfl.sim.threads import sleep
 from tests.loop.lockstep import Point, loop
-from tests.loop.programs import join, started_with
+from tests.loop.programs import join
 
 
 @pytest.mark.parametrize("loader", "ab")
@@ -50,12 +50,13 @@ def test_a_partial_end_raises(loops):
     loops.together(a=remaining, b=failing)
 
 
+@pytest.mark.usefixtures("untold")
 def test_a_script_that_failed_in_a_later_fold_does_not_rejoin_that_with_its_first(loops):
     alone = partial(loop, [1, 1], members=1)
 
     async def script():
         await loops.run("a", lambda: (alone()(), failing(members=1)))
-        with pytest.raises(StateError, match="experiment 2 of its program"):
+        with pytest.raises(StateError, match="a run that has not ended"):
             await loops.run("a", alone())
         await loops.run("a", lambda: (alone(resume=False)(), alone()()))
         return await loops.run("a", alone())
@@ -81,33 +82,27 @@ def test_a_member_that_is_restarted_alone_joins_a_later_fold_only_if_it_asks_to(
     assert a.seal.model_id == b.seal.model_id
 
 
-@pytest.mark.slow
-def test_a_member_with_another_command_line_takes_its_seat_only_if_it_asks_to(loops):
-    async def restarted():
-        await loops.run("a", started_with("0", failing))
-        with pytest.raises(LockstepError, match="a began that run with another script"):
-            await loops.run("a", started_with("1", loop([1, 1], wait_minutes=0.05)))
-        return await loops.run("a", started_with("1", loop([1, 1], resume=True)))
+@pytest.mark.parametrize("other", ["y", None])
+def test_runs_with_different_names_do_not_begin_together(loops, other):
+    def member(run):
+        with pytest.raises(LockstepError, match="other run="):
+            loop([1, 1], 5, run=run, wait_minutes=0.1)()
 
-    async def both():
-        other = loop([1, 1], wait_minutes=0.5)
-        return await asyncio.gather(restarted(), loops.run("b", other))
-
-    a, b = loops.play(both)
-    assert a.seal.model_id == b.seal.model_id
+    loops.together(a=partial(member, "x"), b=partial(member, other))
 
 
-def test_after_a_crash_another_command_line_must_say_whether_it_goes_on(loops):
+@pytest.mark.usefixtures("untold")
+def test_after_a_crash_a_new_process_must_say_whether_it_goes_on(loops):
     alone = partial(loop, [1, 1], members=1, checkpoint_every_s=0.1)
 
     async def script():
         loops.world.loop.call_at(1, loops.world.kill, loops.host("a"))
-        await loops.run("a", started_with("0", alone(1000)))
-        with pytest.raises(StateError, match="another command line"):
-            await loops.run("a", started_with("1", alone()))
-        return await loops.run("a", started_with("1", alone(resume=False)))
+        await loops.run("a", alone(1000))
+        with pytest.raises(StateError, match="a run that has not ended"):
+            await loops.run("a", alone())
+        return await loops.run("a", alone(resume=False)), await loops.run("a", alone())
 
-    assert loops.play(script).swarm.provenance.age == 20
+    assert [one.swarm.provenance.age for one in loops.play(script)] == [20, 20]
 
 
 def test_unrelated_weights_that_may_be_trained_do_not_begin(loops):

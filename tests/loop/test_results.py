@@ -2,7 +2,6 @@
 
 import copy
 import warnings
-from contextlib import suppress
 
 import numpy as np
 import pytest
@@ -14,7 +13,7 @@ from p2pfl.build import config_from_options
 from p2pfl.sim.threads import sleep
 from p2pfl.storage.kept_models import choose_model, list_models
 from tests.loop import lockstep
-from tests.loop.programs import forget_earlier_joins, meet, polling, virtually
+from tests.loop.programs import meet, polling, virtually
 from tests.loop.test_swarm import LOCAL, Loop
 from tests.loop.test_swarm import join as join
 
@@ -57,29 +56,6 @@ def test_a_checkpoint_that_the_program_loads_wins_and_the_nodes_is_kept(join, tm
     kept = [choose_model(tmp_path / "a", m.id) for m in list_models(tmp_path / "a").models]
     held = [one for one in kept if resume or "kept_as" in one.about]
     assert any(np.allclose(one.saved.weights, vector(loop.model), atol=1e-6) for one in held)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("how", ["pretrained", "new head", "warmed up"])
-def test_a_program_that_runs_again_after_a_failure_continues(join, how):
-    def program(seed):
-        loop = Loop(0)
-        loop.train(20)
-        loop.rng = np.random.default_rng(seed)
-        if how == "new head":
-            torch.manual_seed(seed)
-            nn.init.normal_(loop.model[3].weight)
-        if how == "warmed up":
-            loop.train(1)
-        return loop
-
-    first, second = program(1), program(2)
-    with suppress(KeyError), join("a", first.model, first.optimizer) as swarm:
-        first.train(60, swarm)
-        raise KeyError
-    forget_earlier_joins()
-    join("a", second.model, second.optimizer)
-    same(second.model, first.model)
 
 
 @pytest.mark.parametrize("is_trained", [False, True])

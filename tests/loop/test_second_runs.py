@@ -98,7 +98,7 @@ def test_a_model_of_another_width_begins_anew_and_the_earlier_one_is_kept(script
         script(resume=True)
 
 
-def test_an_older_checkpoint_of_the_script_loses_no_epoch_of_an_unfinished_run(script, caplog):
+def test_an_older_checkpoint_of_the_script_loses_no_epoch_of_an_unfinished_run(script):
     saved = {}
 
     def saves_once_and_fails(epoch, model):
@@ -109,5 +109,6 @@ def test_an_older_checkpoint_of_the_script_loses_no_epoch_of_an_unfinished_run(s
 
     with suppress(MemoryError):
         script(after_epoch=saves_once_and_fails)
-    assert script(loads=saved).steps == EPOCHS * BATCHES
-    assert "run 1 has not ended, so it goes on from this node's checkpoint" in caplog.text
+    with pytest.raises(StateError, match="a run that has not ended"):
+        script(loads=saved)
+    assert script(loads=saved, resume=True).steps == EPOCHS * BATCHES

@@ -19,6 +19,7 @@ from string import ascii_lowercase
 import numpy as np
 
 from p2pfl.errors import RunError, StateError
+from p2pfl.loop.background.runtime import RUNTIME
 from p2pfl.sim.loop import HOST
 from p2pfl.sim.threads import sleep
 from tests.loop import epochs
@@ -40,6 +41,12 @@ _SWARMS = [  # each member's batches in an epoch, and its seconds for a step
 ]
 _NEAR, _NEAR_IF_WARNED = 0.05, 0.1
 """Of what the undisturbed run takes off the loss."""
+
+
+def _is_complete(host):
+    result = host.disk.listing().sealed
+    sealed = result and result.provenance.sealed
+    return bool(sealed and sealed.is_final and not sealed.shortfall)
 
 
 def play(seed):
@@ -136,8 +143,12 @@ class _Run:
             self._running[host] = self._programs.create_task(self._run(host))
 
     async def _run(self, host):
+        def program():
+            RUNTIME.set(replace(RUNTIME.get(), resume=lambda: not _is_complete(host) or None))
+            return self._scripts[host]()
+
         try:
-            if script := await self._loops.run(host.name, self._scripts[host]):
+            if script := await self._loops.run(host.name, program):
                 self._ended.add(host)
                 self._check_end(host, script)
         except StateError as error:
@@ -208,11 +219,8 @@ class _Run:
             )
 
     def _check_refusal(self, host, error):
-        """The scripts give no `resume`, so a start after a complete end must ask for it."""
-        result = host.disk.listing().sealed
-        sealed = result and result.provenance.sealed
-        is_complete = sealed and sealed.is_final and not sealed.shortfall
-        if not (is_complete and "has finished a run before" in str(error)):
+        """The scripts are told to resume, except after a complete end, where they must ask."""
+        if not (_is_complete(host) and "a finished run" in str(error)):
             self._failures.append(f"{host.name} cannot start again: {error}")
 
     def _check_repeats(self, host):

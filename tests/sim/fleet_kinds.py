@@ -145,9 +145,6 @@ def devices_in_spec(node):
 class LoopProgram:
     """A training loop on one device, with the file in which it saves its weights."""
 
-    resume = None
-    """What it gives to `join` with weights that it has loaded, unless it insists on them."""
-
     def __init__(self, world, host, kind, config, log):
         self._world, self._host, self._kind, self._log = world, host, kind, log
         keys = config.model_dump(include={"train", "gossip"}, exclude_unset=True)
@@ -167,7 +164,7 @@ class LoopProgram:
         loaded = self._file if self._kind in (LOADING, INSISTING) else None
         first = np.zeros(LAYOUT.size, np.float32) if loaded is None else loaded
         self._is_ending = self._has_ended = False
-        resume = False if insists or is_new else True if loaded is None else self.resume
+        resume = not (insists or is_new)
         saved = self._host.disk.newest
         if saved is not None and saved.provenance.node_state.is_just_restored and resume is False:
             resume = True  # as the refusal asks

@@ -146,8 +146,6 @@ class KeyedFleet(Fleet):
         is_new = host.disk.node not in self._ids or command.is_new
         self._ids.add(host.disk.node)
         self._commands[host] = replace(command, is_new=False)
-        if host in self._loops:
-            self._loops[host].resume = True  # one that has ended must say what it means
         await super()._start(host)
         self.key_checks.on_start(end, is_new=is_new)
         if before is not None and before.path != end.path:

@@ -11,6 +11,7 @@ import re
 import subprocess
 import sys
 import tarfile
+from dataclasses import fields, replace
 from functools import cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
@@ -59,6 +60,13 @@ def node_of(package, **arguments):
     """Build a node from today's arguments; one of the last release chooses among its own modes."""
     if package == LAST:
         arguments["mode"] = module(LAST, "modes").choose_mode
+        if (saved := arguments.get("saved")) and (read := saved.provenance.node_state.experiment):
+            # today's reader of files may have made it, and its rules are the release's own
+            values = {one.name: getattr(read, one.name) for one in fields(read)}
+            own = module(LAST, "core.results.experiment").Experiment(**values)
+            arguments["saved"] = replace(
+                saved, provenance=saved.provenance.with_node_state(experiment=own)
+            )
     return module(package, "node").Node(**arguments)
 
 

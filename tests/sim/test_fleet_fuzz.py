@@ -14,7 +14,7 @@ from p2pfl.node.members import record
 from p2pfl.node.members.spreading import Spreading
 from p2pfl.products.tables.spec.agreement import Offer
 from tests.sim import fleet_fuzz, last_release
-from tests.sim.fleet_kinds import Kinds, kinds_of
+from tests.sim.fleet_kinds import INSISTING, LOADING, Kinds, kinds_of
 from tests.sim.fuzz import report
 from tests.tiers import extended_case
 
@@ -48,7 +48,6 @@ def test_seeds_that_have_found_a_fault_pass(seed):
 
 FOUND_AT_OTHER_KINDS = {
     18: "a table's spec kept a denied site",
-    32: "loops that loaded their weights forgot a denial",
     82: "sites gave up a new relay after one lost probe",
     216: "a loop gave its spoilt weights the rank of a restore",
     1013: "a new scaling made a relay forget the classes of the absent",
@@ -80,16 +79,17 @@ def test_a_fleet_with_a_node_of_the_last_release_passes():
     assert not result.failures, report("fleets", 96, result)
 
 
-@pytest.mark.parametrize(
-    ("failure", "seed", "planted"),
-    [
-        ("statistics of the denied", 18, (Offer, "has_any_of", lambda *_: False)),
-        ("for not denied", 32, (start, "with_members_of", lambda _, model: model)),
-    ],
-)
-def test_a_fault_of_another_kind_of_node_is_found(failure, seed, planted, monkeypatch):
-    monkeypatch.setattr(*planted)
-    assert failure in " ".join(fleet_fuzz.play(seed).failures)
+def test_a_fault_of_a_tables_site_is_found(monkeypatch):
+    monkeypatch.setattr(Offer, "has_any_of", lambda *_: False)
+    assert "statistics of the denied" in " ".join(fleet_fuzz.play(18).failures)
+
+
+def test_loops_that_start_from_their_own_weights_keep_a_denial_or_that_is_found(monkeypatch):
+    kinds = kinds_of(32)
+    kinds = replace(kinds, of=tuple(INSISTING if one == LOADING else one for one in kinds.of))
+    assert not fleet_fuzz.play(32, kinds).failures
+    monkeypatch.setattr(start, "with_members_of", lambda _, model: model)
+    assert "for not denied" in " ".join(fleet_fuzz.play(32, kinds).failures)
 
 
 def replacing_by_name(absent, present, **_):

@@ -126,7 +126,7 @@ def test_a_script_that_is_started_after_its_end_is_refused_and_that_is_no_failur
     ):
         result = OWN_WORLDS["epochs"](0)
     assert not result.failures, report("epochs", 0, result)
-    assert any("has finished a run before" in line for line in result.story)
+    assert any("a finished run" in line for line in result.story)
 
 
 def test_the_fuzzer_generates_every_kind_of_fault() -> None:

@@ -6,9 +6,8 @@ So each loop that starts from its own weights draws a key, and nodes that meet m
 A node that begins the next experiment remembers those of the last one as *left*, and so knows every
 peer that still has that model.
 
-A node that has lost its state remembers no key. So the model also says with which rows each member
-has trained it, by that member's name; where the rows are not known, with which program. For a task
-it says which rows of which table are held out.
+A new process may remember no key. So the model also has *sources*: the name that a loop has given
+its run, and for a task which rows of which table are held out.
 """
 
 from __future__ import annotations
@@ -19,9 +18,6 @@ from hashlib import blake2b
 
 from p2pfl.errors import WireError
 
-type Facts = tuple[tuple[str, str], ...]
-"""Names and values, which a restart compares."""
-
 KEYS_MAX = 8
 """The lowest are kept, so that all members keep the same ones."""
 LEFT_MAX = 24
@@ -29,28 +25,16 @@ LEFT_MAX = 24
 SOURCES_MAX = 32
 """The lowest are kept."""
 SPLIT_SAMPLE = 32
-UNKNOWN_ROWS = 0
-"""Stands for the rows of a loop that may yet give a loader; its other source is provisional."""
+RUN = 0
+"""The subject of the source that names a loop's run; it is the lowest, and so always kept."""
+_PROVISIONAL = 0
+"""With this value, a loop of release 0.19 marks the sources that it may yet take back."""
 _COUNT_MAX = 2**15 - 1
 _HEAD = struct.Struct("<QhhB")
 """The model's age, `place`, `loaded` or -1, and the number of keys."""
 _KEY = struct.Struct("<I")
 _MARK = struct.Struct("<Q")
 _SOURCE = struct.Struct("<II")
-
-
-@dataclass(frozen=True, slots=True)
-class Rows:
-    """Tells whether a loader has the rows that it had before, in any order.
-
-    Attributes:
-        digest: of all rows.
-        sample: the lowest hashes of single rows.
-    """
-
-    count: int
-    digest: int
-    sample: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +53,7 @@ class Split:
 
     @property
     def sources(self) -> tuple[tuple[int, int], ...]:
-        """As those of an `Experiment`, with the table in place of a member's name."""
+        """As those of an `Experiment`; their subject is the table."""
         own = name_key(self.table), name_key(f"{self.table} {self.held_out}")
         return own, *(self.ranked.sources if self.ranked else ())
 
@@ -93,9 +77,8 @@ class Experiment:
             folds apart whose members have never met.
         loaded, loaded_mark, mark: of its first weights; see `Beginning`. If `loaded` is None, only
             its age counts.
-        sources: for each loop that has trained it, hashes of the member's name and of its rows or
-            its program; for tasks, see `Split.sources`.
-        recipe, program, rows: of this node's loop; they are never sent.
+        sources: hashes of a subject and of its value; see `named` and `Split.sources`. Models that
+            have no value of a subject in common must not mix.
         split: of this node's task; it is never sent.
     """
 
@@ -106,15 +89,15 @@ class Experiment:
     loaded_mark: int = 0
     mark: int = 0
     sources: tuple[tuple[int, int], ...] = ()
-    recipe: Facts = ()
-    program: Facts = ()
-    rows: Rows | None = None
     split: Split | None = None
 
-    @property
-    def program_key(self) -> int:
-        """The hash that stands for `program`; 0 if that is not known."""
-        return name_key(repr(self.program)) if self.program else 0
+    def named(self, run: str) -> Experiment:
+        """Return it as the run of a loop with this name, which may be empty."""
+        return replace(self, sources=((RUN, name_key(run)),))
+
+    def may_be_named(self, run: str) -> bool:
+        """Whether it has this name, or none is known, as of a task or of an earlier release."""
+        return not self.with_other_sources(Experiment().named(run))
 
     def has_met(self, other: Experiment) -> bool:
         """Whether the members of the two have met."""
@@ -130,22 +113,12 @@ class Experiment:
             return True
         return 0 != self.place != other.place != 0 and not self.has_met(other)
 
-    def with_other_rows(self, other: Experiment) -> set[int]:
-        """Return the names, as `name_key` gives them, that have no rows in common in the two."""
+    def with_other_sources(self, other: Experiment) -> set[int]:
+        """Return the subjects that have no value in common in the two."""
         ours, theirs = set(self.sources), set(other.sources)
         names = [{name for name, _ in one} for one in (ours, theirs, ours & theirs)]
         cut = {max(one)[0] for one in (ours, theirs) if len(one) >= SOURCES_MAX}  # may lack some
         return (names[0] & names[1]) - names[2] - cut
-
-    @property
-    def undecided(self) -> set[int]:
-        """The names of the loops that have neither trained nor given a loader yet."""
-        return {name for name, rows in self.sources if rows == UNKNOWN_ROWS}
-
-    def with_sources(self, *sources: tuple[int, int]) -> Experiment:
-        """Return it as it is once these have trained it too."""
-        known = {*self.sources, *sources}
-        return replace(self, sources=tuple(sorted(known)[:SOURCES_MAX]))
 
     def begun_as(self, other: Experiment) -> Experiment:
         """Return it as it is once the other one's model has replaced its own."""
@@ -155,9 +128,8 @@ class Experiment:
         """Return it as it is once the members of both have met."""
         keys = tuple(sorted({*self.keys, *other.keys})[:KEYS_MAX])
         left = tuple(dict.fromkeys((*self.left, *other.left)))[:LEFT_MAX]
-        undecided = other.undecided
-        sources = (one for one in other.sources if one[0] not in undecided)
-        return replace(self.with_sources(*sources), keys=keys, left=left)
+        sources = tuple(sorted({*self.sources, *other.sources})[:SOURCES_MAX])
+        return replace(self, keys=keys, left=left, sources=sources)
 
     def successor(self) -> Experiment:
         """Return the next experiment of the same node, which has no key yet."""
@@ -193,7 +165,8 @@ def _with_packed_sources(experiment: Experiment, data: bytes) -> Experiment:
     count, rest = divmod(len(data) - _MARK.size, _SOURCE.size)
     if rest or not 0 <= count <= SOURCES_MAX + 2:
         raise WireError(f"sources have {len(data)} bytes, expected up to {SOURCES_MAX + 2} of them")
-    sources = tuple(_SOURCE.iter_unpack(data[_MARK.size :]))
+    stated = list(_SOURCE.iter_unpack(data[_MARK.size :]))
+    sources = tuple(one for one in stated if (one[0], _PROVISIONAL) not in stated)
     return replace(experiment, loaded_mark=_MARK.unpack_from(data)[0], sources=sources)
 
 

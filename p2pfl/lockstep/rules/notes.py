@@ -116,11 +116,10 @@ class RoundNote:
         can_fall_back, averages_edits: always true; they keep the places of the fields after them.
         place: its program's count of experiments, as in `Experiment`.
         loaded, loaded_mark: of its first weights, as in `Beginning`.
-        program: a hash of how its script was started; 0 if it may take up any run.
-        programs: for each seat, that with which the run began.
 
     The fields from `place` on belong to `Capability.SOURCES`. A note is signed and passed on as it
-    is, so nodes without that get them too, and ignore them.
+    is, so nodes without that get them too, and ignore them. Release 0.19 sends two further
+    fields, so a new one must leave their places empty.
     """
 
     node: NodeId
@@ -150,8 +149,6 @@ class RoundNote:
     place: Annotated[Count, ADDED] = 0
     loaded: Annotated[Count, ADDED] = 0
     loaded_mark: Annotated[bytes, raw(0, 8), ADDED] = b""
-    program: Annotated[int, count_to(32), ADDED] = 0
-    programs: Annotated[tuple[int, ...], many(count_to(32), MEMBERS_MAX), ADDED] = ()
 
     @property
     def version(self) -> int:

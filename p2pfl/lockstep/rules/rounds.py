@@ -119,12 +119,6 @@ class Rounds:
                 f"in experiment {note.place} of its program, such as a fold, and this node in "
                 f"experiment {own.place}: join(resume=True) joins a lockstep that has begun"
             )
-        for late, running in (own, note), (note, own):
-            if _has_other_program(late, running):
-                return (
-                    f"{late.name} began that run with another script or command line, as for "
-                    "another fold: join(resume=True) joins it all the same"
-                )
         return _difference(own.settings, note.settings)
 
     def gathered(self) -> list[RoundNote]:
@@ -289,7 +283,7 @@ class Rounds:
             self.absences = MissedRounds()
         self.absences.on_moved(own.position, note.position)
         self.state(plan=note.plan, position=note.position, fallback_round=note.fallback_round)
-        self.state(offer=offer, wants=b"", programs=note.programs)
+        self.state(offer=offer, wants=b"")
 
     def waited_s(self, now: float) -> float:
         """For how long no member has said anything new, and no byte has moved."""
@@ -307,8 +301,7 @@ class Rounds:
         notes = self.gathered()[: self.own.members]
         if len(notes) == self.own.members and notes[0] is self.own:
             position = replace(self.own.position, missed=(0,) * len(notes))
-            programs = tuple(note.program for note in sorted(notes, key=lambda one: one.node))
-            self.state(plan=make_plan(notes), position=position, programs=programs)
+            self.state(plan=make_plan(notes), position=position)
 
     def unheard(self) -> list[int]:
         """The seats that are waited for, and whose note has not arrived."""
@@ -363,15 +356,6 @@ class Rounds:
 
     def _holds(self, update: RoundUpdate) -> bool:
         return self._is_usable(update) and self._blobs.get(update.digest) is not None
-
-
-def _has_other_program(late: RoundNote, running: RoundNote) -> bool:
-    """Whether a member comes to a run that it has trained with another program."""
-    if late.plan or not (late.program and running.plan and running.position.round):
-        return False
-    seats = zip(running.plan.seats, running.programs, strict=False)
-    began = {program for seat, program in seats if late.node == seat.node or late.name == seat.name}
-    return bool(began) and began.isdisjoint({0, late.program})
 
 
 def _rank(note: RoundNote) -> tuple[bool, int, int, int, int]:

@@ -26,7 +26,7 @@ from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.arrays import Arrays
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.parameters.settings import CLASSES, Kind, Setting, brief
+from p2pfl.core.parameters.settings import CLASSES, RUN, Kind, Setting, brief
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.norm_control import NormControl
 from p2pfl.core.update.schedule import SharedSchedule
@@ -101,6 +101,7 @@ class LoopLearner(Learner):
         self._rate: Callable[[], float] = lambda: 1.0
         self._captured: State = {}
         self._classes: tuple[Setting, ...] = ()
+        self._run: tuple[Setting, ...] = ()
         self._buffers: tuple[Setting, ...] | None = None
         self._optimizers: LoopOptimizers | None = None
         self.contract: Contract | None = None
@@ -299,6 +300,11 @@ class LoopLearner(Learner):
             self._classes = (Setting(kind, CLASSES, brief(", ".join(map(str, names)))),)
             self._capture()
 
+    def compare_run(self, name: str) -> None:
+        """Have peers compare the name of the run with the model's settings."""
+        self._run = (Setting(Kind.OPTION, RUN, brief(name)),)
+        self.settings = replace(self.settings, items=self._run + self.settings.items)
+
     def stop_mixing(self) -> None:
         """Hand over nothing from now on, and give up the copies and the momentum."""
         self._copy.release()
@@ -414,8 +420,8 @@ class LoopLearner(Learner):
             return False
         self._captured = private
         self.settings = self.weights.settings
-        if self._classes:
-            self.settings = replace(self.settings, items=self._classes + self.settings.items)
+        if of_script := self._run + self._classes:
+            self.settings = replace(self.settings, items=of_script + self.settings.items)
         if self._buffers:
             self.settings = replace(self.settings, items=self.settings.items + self._buffers)
         if self._optimizers:

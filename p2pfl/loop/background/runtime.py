@@ -7,7 +7,7 @@ import logging
 import os
 import re
 import threading
-from collections.abc import Callable, Collection, Coroutine, Hashable
+from collections.abc import Callable, Coroutine, Hashable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
@@ -17,10 +17,8 @@ from typing import Any, Protocol, TypeVar
 from p2pfl.build import Prepared, banner, run_node
 from p2pfl.build.assembly import TransportWrapper
 from p2pfl.config import DeviceConfig
-from p2pfl.core.results.experiment import Facts
 from p2pfl.errors import DeviceError, P2pflError, SaveError, StateError, lack_of_memory
-from p2pfl.loop.background.program import this_program
-from p2pfl.loop.background.sequel import Earlier
+from p2pfl.loop.background.sequel import Earlier, resume_from_environment
 from p2pfl.loop.background.timing import Timing
 from p2pfl.machine.worker import background
 from p2pfl.node import Node
@@ -201,7 +199,7 @@ class Runtime:
         configure: returns the configuration, key and invitation to use in place of the program's.
         on_report: is told of each `Swarm.report`, also after the node has stopped.
         random_bytes: the source of the secrets behind the noise of Opacus.
-        program: see `this_program`.
+        resume: returns `resume=` for a first join that gives none, or None.
         tell: prints a line for the node, from the node's thread.
         is_alone: the program is run as a baseline, so it waits for no other member.
     """
@@ -217,7 +215,7 @@ class Runtime:
     configure: Configure = lambda config, key, invitation: (config, key, invitation)
     on_report: Callable[[Evaluation], None] = lambda report: None
     random_bytes: Callable[[int], bytes] = os.urandom
-    program: Callable[[Collection[str | None]], Facts] = this_program
+    resume: Callable[[], bool | None] = resume_from_environment
     tell: Callable[[str], object] = spool.tell
     is_alone: bool = False
 

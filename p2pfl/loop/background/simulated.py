@@ -2,7 +2,7 @@
 
 Each step takes the host's `step_s`. Gossip is charged by `sim/overhead.py`; in a run by epochs, a
 hand-over is taken to cost one pass over the model. The node uses the host's address and disk,
-whatever the program says of peers and directories.
+whatever the program says of peers and directories. A program that is started again resumes.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def runtime_of(
         on_steps=take_steps,
         random_bytes=world.rng("secrets", host.place, host.starts).bytes,
         configure=_without_new_key,
-        program=lambda credentials: (),
+        resume=lambda: True,
     )
 
 

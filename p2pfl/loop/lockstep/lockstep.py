@@ -388,7 +388,7 @@ class LockstepLoop(Loop):
         if is_in_run and self.steps_left:
             log.warning(
                 "leaving the lockstep with %d steps to go; the others wait for a while, so "
-                "start this program again to rejoin",
+                "start this program again with resume=True or P2PFL_RESUME=1 to rejoin",
                 self.steps_left,
             )
         elif is_in_run:

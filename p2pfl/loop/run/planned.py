@@ -276,7 +276,7 @@ class Lifecycle:
                 self.own.reload()
         if self._course.has_begun:
             log.warning(
-                "leaving the run at %.0f%%, without a sealed model; start this program again to "
-                "go on",
+                "leaving the run at %.0f%%, without a sealed model; start this program again "
+                "with resume=True or P2PFL_RESUME=1 to go on",
                 100 * self.run.value / DONE,
             )

@@ -80,7 +80,7 @@ class TrainerRun:
         try:
             swarm._session.learner.compare_classes(classes_of(loader))
             warn_of_spawned_workers(loader)
-            self._counter = counter = self._begin(wait_for, at_least, loader)
+            self._counter = counter = self._begin(wait_for, at_least)
         except BaseException as error:  # no trainer would close the swarm now
             swarm.__exit__(type(error), error, error.__traceback__)
             raise
@@ -100,7 +100,7 @@ class TrainerRun:
         self._follow_members()
         self._lifecycle.place.reach(self._point, has_skipped=True)
 
-    def _begin(self, wait_for: int, at_least: float, loader: Any) -> Counter:
+    def _begin(self, wait_for: int, at_least: float) -> Counter:
         plan, node = self.plan, self.swarm._session.started().node
         if why := obstacle(node.config, keeps_models=node.keeps_models, reveals_rows=False):
             raise ConfigError(f"SwarmCallback: wait_for= cannot be used: {why}; leave it out")
@@ -117,7 +117,7 @@ class TrainerRun:
         elif plan.decides_at:
             _, stated.pass_batches, stated.meets_every = plan.timetable
         stated = trainer_plan(self.swarm._session.learner, stated)
-        counter = self.swarm._session.begin_run(stated, wait_for, data=loader)
+        counter = self.swarm._session.begin_run(stated, wait_for)
         self.swarm._session.loop.counts_partial_batches = True
         # a run that neither the node nor its peers know begins where the trainers' checkpoints are
         if not counter.lifecycle.run.is_resumed and counter.position < plan.position:

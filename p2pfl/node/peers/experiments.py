@@ -2,7 +2,7 @@
 
     the peer                                              the two nodes
     is in another experiment (`core/results/experiment`)  do not mix
-    has a model that this name has trained on other rows  do not mix; likewise by another program
+    is in a run with another name                         do not mix
     is a task that holds out other rows of this table     do not mix
     has trained for long a model like the loaded one      mix as two states of one training
     began from other weights that may be trained too      do not mix, and the newer loop stops
@@ -32,10 +32,8 @@ from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters.initial import SAME_START, are_unrelated, beginning_of, present_mark
 from p2pfl.core.results.experiment import (
-    UNKNOWN_ROWS,
+    RUN,
     Experiment,
-    Rows,
-    name_key,
     pack_experiment,
     pack_sources,
     unpack_experiment,
@@ -130,13 +128,11 @@ class Experiments:
 
     Attributes:
         own: belongs into every checkpoint.
-        name: the node's.
         limit: how many peers are remembered.
         refusal: why a loop must stop, with the choice that its program has; else empty.
     """
 
     own: Experiment
-    name: str
     learner: Learner
     state: GossipState
     table: PeerTable
@@ -148,9 +144,7 @@ class Experiments:
     def __post_init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
         self._is_in_run = self._waits_for_members = False
-        self._began_at, self._name_key = self.clock(), name_key(self.name)
-        is_new_loop = self.own.keys and self.own.place and self.learner.is_loop
-        self._undecided_at = self.state.own_steps if is_new_loop else None
+        self._began_at = self.clock()
         self.state.weights.before_replacement.append(self._before_replacement)
 
     def on_run(self, members: int) -> None:
@@ -162,32 +156,6 @@ class Experiments:
         """Whether a model that is far behind a peer's is replaced on that peer's word."""
         return self.state.robust is None and self.state.staleness.catch_up_ratio > 0
 
-    def on_plan(self, rows: Rows | None, *, tells: bool) -> None:
-        """Take note of what a loop trains with in its run.
-
-        Args:
-            tells: peers may learn a hash of the rows.
-        """
-        self.own = replace(self.own, rows=rows)
-        self._decide(name_key(f"{self._name_key} {rows.digest}") if rows and tells else None)
-
-    def _decide(self, rows: int | None = None) -> None:
-        """Count this loop among the sources, by its program if its rows are not to be told."""
-        own, name = self.own, self._name_key
-        source, self._undecided_at = own.program_key if rows is None else rows, None
-        # a program that asks to go on takes the model, whatever rows it had before
-        if source and (own.place or any(one == name for one, _ in own.sources)):
-            self.own = own.with_sources((name, source))
-
-    def _stated(self) -> Experiment:
-        """A new loop may yet give a loader, and must take no model of other rows until then."""
-        if self._undecided_at not in (None, self.state.own_steps):
-            self._decide()
-        if self._undecided_at is None:
-            return self.own
-        unknown = {(self._name_key, one) for one in (UNKNOWN_ROWS, self.own.program_key)}
-        return replace(self.own, sources=(*self.own.sources, *sorted(unknown)))
-
     def _is_other(self, peer: _Peer) -> bool:
         """Whether a peer is in another experiment; those that wait for each other are in step."""
         own = self.own
@@ -195,13 +163,8 @@ class Experiments:
             own = replace(own, place=0)
         return peer.experiment is not None and own.is_other(peer.experiment)
 
-    def _with_other_rows(self, peer: _Peer) -> set[int]:
-        """Return the names that have trained one of the two models, but on other rows."""
-        has_begun = self.state.age or peer.age or self.own.split
-        if not (peer.experiment and peer.experiment.sources and has_begun):
-            return set()
-        namesakes = {self._name_key} if peer.name == printable(self.name) else set()
-        return self._stated().with_other_rows(peer.experiment) - namesakes
+    def _other_sources(self, peer: _Peer) -> set[int]:
+        return self.own.with_other_sources(peer.experiment) if peer.experiment else set()
 
     # --- packets ----------------------------------------------------------------------------------
 
@@ -216,11 +179,10 @@ class Experiments:
             is_agreed = theirs and own.has_met(theirs) and not self._is_contested(known)
             if is_agreed or not (known.has_data and self.learner.has_data):
                 return {}
-        stated = self._stated()
-        found = {_EXTENSION: pack_experiment(stated, self.state.age)}
+        found = {_EXTENSION: pack_experiment(own, self.state.age)}
         is_known = isinstance(body, Exchange | Flow) and theirs and own.has_met(theirs)
         is_due = known.reads_sources and (not is_known or self.differs(peer))
-        if is_due and (data := pack_sources(stated)):
+        if is_due and (data := pack_sources(own)):
             found[_SOURCES_EXTENSION] = data
         has_settled = steps_of(self.state.age) > SETTLING_STEPS
         if known.reads_present and has_settled and (theirs is None or self._is_disputed(known)):
@@ -256,16 +218,12 @@ class Experiments:
 
     def _follow(self, node: str, peer: _Peer, theirs: Experiment, present: int) -> None:
         is_host = not self.learner.has_data
-        if self.learner.is_loop and not self.own.place and self._with_other_rows(peer):
-            self._take_own_sources(theirs)
-        if self._is_other(peer) or self._with_other_rows(peer) - theirs.undecided:
+        if self._is_other(peer) or self._other_sources(peer):
             if not (is_host and peer.has_data) or self.own.has_left(theirs) or self._is_used(node):
                 return
             self._give_up_model(peer)
         if (is_host and not self.state.age) or not (peer.has_data or peer.age):
             return  # it is not known yet whose model that member will hold
-        if self._with_other_rows(peer):
-            return
         if present and self._has_loaded_export(peer, theirs, present):
             self.own = self.own.begun_as(theirs)
         if self._has_loaded_other(peer):
@@ -283,12 +241,6 @@ class Experiments:
             self._outrank(peer)
         elif self._takes_first_model_of(peer):
             self.own = self.own.begun_as(theirs)
-
-    def _take_own_sources(self, theirs: Experiment) -> None:
-        """A program that asks to go on accepts whatever its name has trained a model with."""
-        if self._name_key not in theirs.undecided:
-            own = (one for one in theirs.sources if one[0] == self._name_key)
-            self.own = self.own.with_sources(*own)
 
     def refuse(
         self, seen: str, peers_age: int = 0, differs: Callable[[str], bool] | None = None
@@ -417,7 +369,7 @@ class Experiments:
         """Whether another trainer is here that may be in this node's experiment."""
         others = (self._peers.get(node) for node in self.table.trainers() if node != caller)
         return any(
-            not (self.own.is_other(one.experiment) or self._with_other_rows(one))
+            not (self.own.is_other(one.experiment) or self._other_sources(one))
             for one in others
             if one is not None and one.experiment is not None
         )
@@ -441,8 +393,8 @@ class Experiments:
         if peer.is_command and not self.table.is_member(node):  # a command may fetch any model
             return False
         if peer.experiment is None:  # it answers this node's next packet with its statement
-            return bool(own.left or own.loaded or own.place > 1)
-        if self._is_other(peer) or self._with_other_rows(peer):
+            return bool(own.left or own.loaded or own.place > 1) or not own.may_be_named("")
+        if self._is_other(peer) or self._other_sources(peer):
             return True
         return self._has_loaded_other(peer) or self._cannot_settle(peer) or self._would_spoil(peer)
 
@@ -470,7 +422,9 @@ class Experiments:
 
     def _sentence(self, peer: _Peer) -> str:
         own, theirs = self.own, peer.experiment or Experiment()
-        if own.has_left(theirs) or theirs.has_left(own):
+        if RUN in self._other_sources(peer):
+            why = "it has another run=, as in another fold; give all members of a run the same"
+        elif own.has_left(theirs) or theirs.has_left(own):
             where = "still in an earlier" if own.has_left(theirs) else "in a later"
             why = (
                 f"it is {where} experiment, such as another fold. If they are meant to be one, "
@@ -481,17 +435,10 @@ class Experiments:
                 f"it is in experiment {theirs.place} of its program, such as a fold, and this node "
                 f"in experiment {own.place}. If they are meant to be one, {_JOIN_IT}"
             )
-        elif own.split and self._with_other_rows(peer) & {one for one, _ in own.split.sources}:
+        elif self._other_sources(peer):
             why = (
                 "it holds out other rows of the same table, as in another fold; give each fold its "
                 "own --swarm and --state-dir"
-            )
-        elif names := self._with_other_rows(peer):
-            known = (self.name, *(one.name for one in self._peers.values()))
-            who = next((name for name in known if name_key(name) in names), "a member")
-            why = (
-                f"{who} has other rows in one model than in the other, or another script or "
-                f"command line, as in another fold. If they are meant to be one, {_JOIN_IT}"
             )
         elif self._has_loaded_other(peer):
             why = f"both began from unrelated weights that may be trained; {SAME_START}"

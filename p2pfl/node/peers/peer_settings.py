@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.settings import CLASSES, Kind, Settings, Verdict, compare
+from p2pfl.core.parameters.settings import CLASSES, RUN, Kind, Settings, Verdict, compare
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet, ShareUpdates
 from p2pfl.errors import WireError
@@ -90,13 +90,13 @@ class PeerSettings:
         return {EXTENSION: ours.encoded} if self._has_told else {}
 
     def for_first_updates(self) -> dict[str, bytes]:
-        """Return the settings for a run's first call to a peer, if they have a loader's classes.
+        """Return the settings for a run's first call to a peer, if the script has added any.
 
         The script gives its loader after `join`, when the peers may have compared their settings
         already. The next probe could come after the run, since busy peers are not probed.
         """
-        has_classes = any(one.name == CLASSES for one in self._ours().items)
-        return self.extensions() if has_classes else {}
+        has_added = any(one.name in (CLASSES, RUN) for one in self._ours().items)
+        return self.extensions() if has_added else {}
 
     def for_reply_to(self, request: Packet) -> dict[str, bytes]:
         """Return the settings that answer a peer's `for_first_updates`, so that both compare."""

@@ -64,6 +64,7 @@ class Rehearsal:
                         on_steps=self._pace,
                         configure=call.configure,
                         on_report=self._on_report,
+                        resume=lambda: True,  # a checkpoint is from before a staged restart
                         is_alone=job["is_alone"],
                     )
                 )

@@ -156,6 +156,7 @@ def test_the_last_release_reads_our_notes_and_we_read_its():
     if not last_release.is_available():
         pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
     older = last_release.module(last_release.LAST, "lockstep.rules.notes")
-    added = {"place": 2, "loaded": 3, "loaded_mark": bytes(8), "program": 4, "programs": (4, 5)}
+    added = {"place": 2, "loaded": 3, "loaded_mark": bytes(8)}
     read = older.unpack_note(pack(note(A, plan=PLAN, **added)))
-    assert unpack_note(pack(read)) == note(A, plan=PLAN)
+    theirs = replace(read, program=4, programs=(4, 5))
+    assert unpack_note(pack(theirs)) == note(A, plan=PLAN, **added)

@@ -72,7 +72,7 @@ async def test_a_task_and_a_loop_go_on_from_one_draw(swarm):
 
 @pytest.mark.slow
 @virtual()
-async def test_a_node_of_the_last_release_gets_no_sources_and_mixes(swarm, monkeypatch):
+async def test_a_node_of_the_last_release_gets_sources_and_mixes(swarm, monkeypatch):
     if not last_release.is_available():
         pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
     anna, boris = (swarm.start(name, Task(drawn(0), split=split(0))) for name in ("a1", "b2"))
@@ -81,4 +81,4 @@ async def test_a_node_of_the_last_release_gets_no_sources_and_mixes(swarm, monke
     await asyncio.sleep(5)
     assert older.state.mixes and not any(older.rpc.is_apart(one.id) for one in (anna, boris))
     sent = (anna.experiments.extensions_for(one.id, None, None) for one in (boris, older))
-    assert list(map(set, sent)) == [{"experiment", "sources"}, {"experiment"}]
+    assert list(map(set, sent)) == [{"experiment", "sources"}] * 2
