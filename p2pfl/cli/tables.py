@@ -183,11 +183,6 @@ Examples:
     is_flag=True,
     help="The small model that --epsilon trains; lets sites without --epsilon mix with those.",
 )
-@click.option(
-    "--spec-version",
-    type=click.IntRange(1, 2),
-    help="1 has no buckets and no bounds of the label. Default: the lowest that the tables need.",
-)
 @overwrite_option
 @json_option
 @quiet_option
@@ -195,7 +190,6 @@ def spec(
     sources: tuple[str, ...],
     out: Path,
     private: bool,
-    spec_version: int | None,
     overwrite: bool,
     as_json: bool,
     quiet: bool,
@@ -212,10 +206,6 @@ def spec(
     check_new(out, overwrite=overwrite, inputs=tuple(map(Path, sources)))
     config = _table_config(options)
     found, warnings = _spec_of(sources, config, private=private, quiet=quiet or as_json)
-    if spec_version == 1:
-        found = found.as_version_1()
-        if found.version != 1:
-            raise ConfigError("a spec of version 1 has no images or texts; omit --spec-version")
     write_new(out, spec_text(found.for_privacy() if private else found).encode(), private=False)
     if as_json:
         facts = {"file": str(out), "label": found.label.name, "columns": found.kinds}

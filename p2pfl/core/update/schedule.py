@@ -37,8 +37,8 @@ _OUT_OF_STEP, _IN_STEP = b"\x01", b"\x00"
 """What an idle node says."""
 _LAG_UPDATES, _LAG_SHARE = 4, 0.1
 """A level is that of a past update and is compared at the next, so it is a few updates old."""
-_FORMAT = struct.Struct("<fQ")
-"""The level, and a count of steps that nobody reads; a peer expects the length."""
+_FORMAT = struct.Struct("<f8x")
+"""The level, padded to the length that a peer expects."""
 _RATE_EXTENSION, _RATE_FORMAT = "rate", struct.Struct("<d")
 
 
@@ -223,7 +223,7 @@ class Schedule(Stage):
         found = {_IDLE_EXTENSION: lag} if self.is_idle else {}
         has_level = self._steps > 0 and now <= self._level_until
         if self.is_shared and has_level and isinstance(body, Exchange | Flow):
-            found[_LEVEL_EXTENSION] = _FORMAT.pack(self._level, self._steps)
+            found[_LEVEL_EXTENSION] = _FORMAT.pack(self._level)
             if self._own.kind:
                 found[_RATE_EXTENSION] = _RATE_FORMAT.pack(self._own.rate)
         return found

@@ -36,7 +36,6 @@ class Choice:
     neighbours: tuple[str, ...]
     rng: np.random.Generator
     _rpc: Rpc
-    _masses: MassTable
 
     def name(self, node: str) -> str:
         """Return the name of a neighbour, or of `me`."""
@@ -211,7 +210,7 @@ class Partners:
         if self.rpc.trust.reputation.has_faults:
             free = tuple([peer for peer in free if self._is_trusted(peer, now)])
         self._offered = free
-        choice = Choice(self.rpc.me, free, self.rng, self.rpc, self.masses)
+        choice = Choice(self.rpc.me, free, self.rng, self.rpc)
         return self._choose(choice) if free else None
 
     def pick_for_last_exchange(self, without: Set[str]) -> str | None:

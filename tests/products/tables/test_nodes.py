@@ -244,11 +244,3 @@ def test_predict_names_a_class_from_its_threshold_on(model, tmp_path):
     assert facts["classes"]["ill"] == ill
     with out.open(newline="") as file:
         assert sum(row["prediction"] == "ill" for row in csv.DictReader(file)) == ill
-
-
-def test_a_spec_of_version_1_can_be_asked_for(tmp_path):
-    table = write(tmp_path / "a.csv", patients(100))
-    for more, version, low in (((), 2, 0), (("--spec-version", "1"), 1, None)):
-        out = tmp_path / f"{version}.toml"
-        output("spec", table, "--label", "cost", "--out", out, *more)
-        assert (read_spec(out).version, read_spec(out).label.low) == (version, low)

@@ -168,13 +168,6 @@ class Spec(StrictRecord):
         version = lowest_version(self.label, columns)
         return self.model_copy(update={"version": version, "hidden": (), "columns": columns})
 
-    def as_version_1(self) -> Spec:
-        """The nearest spec that release 0.3 reads; itself if that has none of its columns."""
-        columns = tuple(filter(None, (column.as_version_1() for column in self.columns)))
-        label = self.label.without_added() if isinstance(self.label, NumberLabel) else self.label
-        update = {"version": 1, "label": label, "columns": columns}
-        return self.model_copy(update=update) if columns else self
-
     @model_validator(mode="after")
     def _is_bounded(self) -> Spec:
         require_distinct("the names", [name_key(one.name) for one in (self.label, *self.columns)])

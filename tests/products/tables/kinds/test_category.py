@@ -101,7 +101,6 @@ def test_codes_that_differ_in_case_or_zeros_stay_different(codes):
     model = Predictor(one.spec, trained(one, 200))
     predicted = [model.predict([{"code": code}])[0] for code in codes]
     assert predicted == ["well"] * (len(codes) - 1) + ["ill"]
-    assert len(one.spec.as_version_1().features["code"].levels) == 1
 
 
 @pytest.mark.parametrize(
