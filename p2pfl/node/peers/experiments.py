@@ -2,8 +2,9 @@
 
     the peer                                              the two nodes
     is in another experiment (`core/results/experiment`)  do not mix
-    has a model that this name has trained on other rows  do not mix; likewise by another program
+    is in a run with another name                         do not mix
     is a task that holds out other rows of this table     do not mix
+    has trained for long a model like the loaded one      mix as two states of one training
     began from other weights that may be trained too      do not mix, and the newer loop stops
     began from new weights, and has taken few steps       take the loaded ones, whose age is raised
     began from new weights, and has taken many            do not mix, and a loop that loaded stops
@@ -14,7 +15,8 @@ A member without data follows the trainers. Once none of its experiment is left,
 up for that of another. In a run by epochs it holds no model of its own, and serves any experiment.
 
 The extensions `experiment` and `sources` ride on all packets, but on the updates of such a run only
-until both ends agree. Tasks that load no weights and know no split send none.
+until both ends agree. Tasks that load no weights and know no split send none. `present` goes only
+to a peer that may have loaded an export of this node's model.
 """
 
 from __future__ import annotations
@@ -28,12 +30,10 @@ import numpy as np
 from p2pfl.core.generations import age_of, generation_of, is_behind, leading_steps, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.initial import SAME_START, are_unrelated, beginning_of
+from p2pfl.core.parameters.initial import SAME_START, are_unrelated, beginning_of, present_mark
 from p2pfl.core.results.experiment import (
-    UNKNOWN_ROWS,
+    RUN,
     Experiment,
-    Rows,
-    name_key,
     pack_experiment,
     pack_sources,
     unpack_experiment,
@@ -50,7 +50,7 @@ from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
-_EXTENSION, _SOURCES_EXTENSION = "experiment", "sources"
+_EXTENSION, _SOURCES_EXTENSION, _PRESENT_EXTENSION = "experiment", "sources", "present"
 _NEWCOMER_AGE = 0.1
 """A model with less than this share of another's age is replaced, and not averaged."""
 _RAISES_MAX = 3
@@ -101,6 +101,8 @@ class _Peer:
         sources: as last stated; exchanges leave them out once the two have met, to save bytes.
         is_in_run: it trains by epochs or in lockstep.
         raises: how often this node has raised its age above the peer's.
+        is_rival: only one of the two has loaded weights, and the other had trained for long when
+            they met. No later count of steps settles that.
         apart_since: None while the two mix.
     """
 
@@ -111,9 +113,11 @@ class _Peer:
     sources: bytes = b""
     is_command: bool = False
     reads_sources: bool = False
+    reads_present: bool = False
     has_data: bool = True
     is_in_run: bool = False
     raises: int = 0
+    is_rival: bool = False
     apart_since: float | None = None
     has_warned: bool = False
 
@@ -124,13 +128,11 @@ class Experiments:
 
     Attributes:
         own: belongs into every checkpoint.
-        name: the node's.
         limit: how many peers are remembered.
         refusal: why a loop must stop, with the choice that its program has; else empty.
     """
 
     own: Experiment
-    name: str
     learner: Learner
     state: GossipState
     table: PeerTable
@@ -142,9 +144,7 @@ class Experiments:
     def __post_init__(self) -> None:
         self._peers: dict[str, _Peer] = {}
         self._is_in_run = self._waits_for_members = False
-        self._began_at, self._name_key = self.clock(), name_key(self.name)
-        is_new_loop = self.own.keys and self.own.place and self.learner.is_loop
-        self._undecided_at = self.state.own_steps if is_new_loop else None
+        self._began_at = self.clock()
         self.state.weights.before_replacement.append(self._before_replacement)
 
     def on_run(self, members: int) -> None:
@@ -156,32 +156,6 @@ class Experiments:
         """Whether a model that is far behind a peer's is replaced on that peer's word."""
         return self.state.robust is None and self.state.staleness.catch_up_ratio > 0
 
-    def on_plan(self, rows: Rows | None, *, tells: bool) -> None:
-        """Take note of what a loop trains with in its run.
-
-        Args:
-            tells: peers may learn a hash of the rows.
-        """
-        self.own = replace(self.own, rows=rows)
-        self._decide(name_key(f"{self._name_key} {rows.digest}") if rows and tells else None)
-
-    def _decide(self, rows: int | None = None) -> None:
-        """Count this loop among the sources, by its program if its rows are not to be told."""
-        own, name = self.own, self._name_key
-        source, self._undecided_at = own.program_key if rows is None else rows, None
-        # a program that asks to go on takes the model, whatever rows it had before
-        if source and (own.place or any(one == name for one, _ in own.sources)):
-            self.own = own.with_sources((name, source))
-
-    def _stated(self) -> Experiment:
-        """A new loop may yet give a loader, and must take no model of other rows until then."""
-        if self._undecided_at not in (None, self.state.own_steps):
-            self._decide()
-        if self._undecided_at is None:
-            return self.own
-        unknown = {(self._name_key, one) for one in (UNKNOWN_ROWS, self.own.program_key)}
-        return replace(self.own, sources=(*self.own.sources, *sorted(unknown)))
-
     def _is_other(self, peer: _Peer) -> bool:
         """Whether a peer is in another experiment; those that wait for each other are in step."""
         own = self.own
@@ -189,13 +163,8 @@ class Experiments:
             own = replace(own, place=0)
         return peer.experiment is not None and own.is_other(peer.experiment)
 
-    def _with_other_rows(self, peer: _Peer) -> set[int]:
-        """Return the names that have trained one of the two models, but on other rows."""
-        has_begun = self.state.age or peer.age or self.own.split
-        if not (peer.experiment and peer.experiment.sources and has_begun):
-            return set()
-        namesakes = {self._name_key} if peer.name == printable(self.name) else set()
-        return self._stated().with_other_rows(peer.experiment) - namesakes
+    def _other_sources(self, peer: _Peer) -> set[int]:
+        return self.own.with_other_sources(peer.experiment) if peer.experiment else set()
 
     # --- packets ----------------------------------------------------------------------------------
 
@@ -210,12 +179,14 @@ class Experiments:
             is_agreed = theirs and own.has_met(theirs) and not self._is_contested(known)
             if is_agreed or not (known.has_data and self.learner.has_data):
                 return {}
-        stated = self._stated()
-        found = {_EXTENSION: pack_experiment(stated, self.state.age)}
+        found = {_EXTENSION: pack_experiment(own, self.state.age)}
         is_known = isinstance(body, Exchange | Flow) and theirs and own.has_met(theirs)
         is_due = known.reads_sources and (not is_known or self.differs(peer))
-        if is_due and (data := pack_sources(stated)):
+        if is_due and (data := pack_sources(own)):
             found[_SOURCES_EXTENSION] = data
+        has_settled = steps_of(self.state.age) > SETTLING_STEPS
+        if known.reads_present and has_settled and (theirs is None or self._is_disputed(known)):
+            found[_PRESENT_EXTENSION] = self._present_mark().to_bytes(8)
         return found
 
     def on_packet(self, packet: Packet) -> None:
@@ -226,6 +197,7 @@ class Experiments:
             put_bounded(self._peers, packet.sender, peer, self.limit, self.table.kept)
         peer.is_command = not packet.capabilities & Capability.EXPERIMENTS.value
         peer.reads_sources = bool(packet.capabilities & Capability.SOURCES.value)
+        peer.reads_present = bool(packet.capabilities & Capability.PRESENT_MARK.value)
         data = packet.extensions.get(_EXTENSION)
         if data is None and peer.experiment is None and not (self.own.keys or self.own.loaded):
             return
@@ -240,21 +212,20 @@ class Experiments:
                 self.recorder.counters.count_peer_fault(packet.sender, str(error))
                 return
             peer.sources = sources
-            self._follow(packet.sender, peer, peer.experiment)
+            present = int.from_bytes(packet.extensions.get(_PRESENT_EXTENSION, b"")[:8])
+            self._follow(packet.sender, peer, peer.experiment, present)
         self._tell_if_apart(packet, peer)
 
-    def _follow(self, node: str, peer: _Peer, theirs: Experiment) -> None:
+    def _follow(self, node: str, peer: _Peer, theirs: Experiment, present: int) -> None:
         is_host = not self.learner.has_data
-        if self.learner.is_loop and not self.own.place and self._with_other_rows(peer):
-            self._take_own_sources(theirs)
-        if self._is_other(peer) or self._with_other_rows(peer) - theirs.undecided:
+        if self._is_other(peer) or self._other_sources(peer):
             if not (is_host and peer.has_data) or self.own.has_left(theirs) or self._is_used(node):
                 return
             self._give_up_model(peer)
         if (is_host and not self.state.age) or not (peer.has_data or peer.age):
             return  # it is not known yet whose model that member will hold
-        if self._with_other_rows(peer):
-            return
+        if present and self._has_loaded_export(peer, theirs, present):
+            self.own = self.own.begun_as(theirs)
         if self._has_loaded_other(peer):
             what = f"your model and that of {peer.name} began from unrelated weights"
             self.refuse(f"{what}, which may both be trained", peer.age)
@@ -270,12 +241,6 @@ class Experiments:
             self._outrank(peer)
         elif self._takes_first_model_of(peer):
             self.own = self.own.begun_as(theirs)
-
-    def _take_own_sources(self, theirs: Experiment) -> None:
-        """A program that asks to go on accepts whatever its name has trained a model with."""
-        if self._name_key not in theirs.undecided:
-            own = (one for one in theirs.sources if one[0] == self._name_key)
-            self.own = self.own.with_sources(*own)
 
     def refuse(
         self, seen: str, peers_age: int = 0, differs: Callable[[str], bool] | None = None
@@ -315,6 +280,21 @@ class Experiments:
                 self.own = replace(self.own, place=theirs.place)
 
     # --- loaded weights ---------------------------------------------------------------------------
+
+    def _present_mark(self) -> int:
+        return present_mark(self.learner.layout, self.state.weights.at)
+
+    def _is_disputed(self, peer: _Peer) -> bool:
+        return self._is_contested(peer) or self._has_loaded_other(peer)
+
+    def _has_loaded_export(self, peer: _Peer, theirs: Experiment, present: int) -> bool:
+        """Whether the loaded weights are a state of the peer's training, by its present mark."""
+        if peer.raises or not (self.own.loaded and self.can_replace and self._is_disputed(peer)):
+            return False
+        # if both have loaded weights, only one of them may take the other's beginning
+        if is_behind(peer.age, self.state.age, 1 if theirs.loaded else _NEWCOMER_AGE):
+            return False
+        return bool(own := self._present_mark()) and not are_unrelated(own, present)
 
     def _has_loaded_other(self, peer: _Peer) -> bool:
         """Whether the two models began from unrelated weights, and neither from new ones."""
@@ -357,14 +337,14 @@ class Experiments:
         if not self._is_contested(peer):
             return False
         new, loaded = self._ages(peer)
-        return steps_of(new) > 0 and not is_behind(new, loaded, _NEWCOMER_AGE)
+        return steps_of(new) > 0 and (peer.is_rival or not is_behind(new, loaded, _NEWCOMER_AGE))
 
     def _outrank(self, peer: _Peer) -> None:
         state, steps = self.state, steps_of(peer.age)
         if not self._would_spoil(peer):
             return
-        has_few_steps = steps <= max(SETTLING_STEPS, steps_of(state.age))
-        if (has_few_steps or peer.raises) and peer.raises < _RAISES_MAX:
+        peer.is_rival = (steps > SETTLING_STEPS and not peer.raises) or peer.raises >= _RAISES_MAX
+        if not peer.is_rival:
             peer.raises += 1
             log.info("the loaded weights replace those of %s, which began from new ones", peer.name)
             state.weights.age = age_of(generation_of(state.age), leading_steps(peer.age))
@@ -389,7 +369,7 @@ class Experiments:
         """Whether another trainer is here that may be in this node's experiment."""
         others = (self._peers.get(node) for node in self.table.trainers() if node != caller)
         return any(
-            not (self.own.is_other(one.experiment) or self._with_other_rows(one))
+            not (self.own.is_other(one.experiment) or self._other_sources(one))
             for one in others
             if one is not None and one.experiment is not None
         )
@@ -413,8 +393,8 @@ class Experiments:
         if peer.is_command and not self.table.is_member(node):  # a command may fetch any model
             return False
         if peer.experiment is None:  # it answers this node's next packet with its statement
-            return bool(own.left or own.loaded or own.place > 1)
-        if self._is_other(peer) or self._with_other_rows(peer):
+            return bool(own.left or own.loaded or own.place > 1) or not own.may_be_named("")
+        if self._is_other(peer) or self._other_sources(peer):
             return True
         return self._has_loaded_other(peer) or self._cannot_settle(peer) or self._would_spoil(peer)
 
@@ -442,7 +422,9 @@ class Experiments:
 
     def _sentence(self, peer: _Peer) -> str:
         own, theirs = self.own, peer.experiment or Experiment()
-        if own.has_left(theirs) or theirs.has_left(own):
+        if RUN in self._other_sources(peer):
+            why = "it has another run=, as in another fold; give all members of a run the same"
+        elif own.has_left(theirs) or theirs.has_left(own):
             where = "still in an earlier" if own.has_left(theirs) else "in a later"
             why = (
                 f"it is {where} experiment, such as another fold. If they are meant to be one, "
@@ -453,17 +435,10 @@ class Experiments:
                 f"it is in experiment {theirs.place} of its program, such as a fold, and this node "
                 f"in experiment {own.place}. If they are meant to be one, {_JOIN_IT}"
             )
-        elif own.split and self._with_other_rows(peer) & {one for one, _ in own.split.sources}:
+        elif self._other_sources(peer):
             why = (
                 "it holds out other rows of the same table, as in another fold; give each fold its "
                 "own --swarm and --state-dir"
-            )
-        elif names := self._with_other_rows(peer):
-            known = (self.name, *(one.name for one in self._peers.values()))
-            who = next((name for name in known if name_key(name) in names), "a member")
-            why = (
-                f"{who} has other rows in one model than in the other, or another script or "
-                f"command line, as in another fold. If they are meant to be one, {_JOIN_IT}"
             )
         elif self._has_loaded_other(peer):
             why = f"both began from unrelated weights that may be trained; {SAME_START}"
