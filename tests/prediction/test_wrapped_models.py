@@ -58,10 +58,12 @@ async def test_the_plain_and_the_wrapped_model_load_what_was_trained(wrapped, tm
 
 
 def test_a_model_in_fsdp_is_refused_in_a_single_process_too(monkeypatch):
-    from p2pfl.learning.pytorch.distributed import check_single_process
+    from p2pfl.learning.pytorch.weights import check_parameters
 
     monkeypatch.setattr(torch.distributed, "is_initialized", lambda: True)
     monkeypatch.setattr(torch.distributed, "get_world_size", lambda: 1)
-    check_single_process(own())
+    check_parameters(own())
+    sharded = type("FSDPModule", (nn.Linear,), {})(3, 3)
+    sharded.weight.__tensor_flatten__ = None  # a DTensor has it, like a quantized one
     with pytest.raises(ConfigError, match="one process needs no FSDP"):
-        check_single_process(type("FSDPModule", (nn.Linear,), {})(3, 3))
+        check_parameters(sharded)

@@ -94,7 +94,6 @@ class ModuleWeights:
         *,
         keeps_modes: bool = True,
     ) -> None:
-        check_single_process(module)
         check_parameters(module)
         while isinstance(module, nn.DataParallel | nn.parallel.DistributedDataParallel):
             module = module.module
@@ -590,7 +589,9 @@ def check_parameters(module: nn.Module) -> None:
 
     Raises:
         TaskError: it has not.
+        ConfigError: see `check_single_process`; a shard would else pass for a quantized tensor.
     """
+    check_single_process(module)
     trained = {name: p for name, p in module.named_parameters() if p.requires_grad}
     if not trained:
         raise TaskError(f"model() gives {type(module).__name__} with no parameter to train")
