@@ -80,6 +80,9 @@ class LocalTensors:
     def restore(self, state: State) -> None:
         """Set the values; an embedding table that has grown since keeps its further rows.
 
+        One that training has made, and for which a new model has no place, is dropped with a
+        warning: the program may be unchanged, so a refusal would bar it from ever resuming.
+
         Raises:
             StateError: the model has changed in any other way.
         """
@@ -97,7 +100,7 @@ class LocalTensors:
         for name in names:
             value = with_new_rows(self._tensors, name, from_arrays(arrays, name))
             if not self._tensors.assign(name, value):
-                raise _changed(f"it has a local '{name}', and the model now has no place for it")
+                log.warning("saved '%s' is dropped; to keep it, make it with the model", name)
         self._saved |= dict.fromkeys(names)
         self.watch.forget(names)
 

@@ -272,3 +272,20 @@ def test_any_other_change_of_local_layers_is_refused(users, width, extra, messag
     with pytest.raises(TaskError, match=message):  # which does not stop a node
         changed.evaluate_kept(changed.initial(), saved)
     np.testing.assert_equal(changed.state(), before)
+
+
+def test_an_unchanged_model_that_makes_a_tensor_as_it_trains_resumes(caplog):
+    def model():
+        net = nn.Linear(6, 3)
+        net.scale = None
+        return net
+
+    def step(net, batch):
+        if net.training and torch.is_grad_enabled():
+            net.scale = nn.Parameter(torch.ones(1), requires_grad=False)
+        return cross_entropy(net(batch[0]), batch[1])
+
+    saved = trained_state(learner(model, step=step))
+    (again := learner(model)).restore(saved)
+    assert "saved 'scale' is dropped" in caplog.text
+    assert "model:scale" not in again.state()
