@@ -157,6 +157,6 @@ def _has_grown(tensors: NamedTensors, name: str, shape: tuple[int, ...]) -> bool
 
 def _changed(how: str) -> StateError:
     return StateError(
-        f"the model has changed since it was saved: {how}; undo that change to continue, or give "
-        "another state directory to begin anew"
+        f"the model has changed since it was saved: {how}; undo that change to continue, or start "
+        "anew with another --state-dir"
     )

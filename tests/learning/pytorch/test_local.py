@@ -289,3 +289,17 @@ def test_an_unchanged_model_that_makes_a_tensor_as_it_trains_resumes(caplog):
     (again := learner(model)).restore(saved)
     assert "saved 'scale' is dropped" in caplog.text
     assert "model:scale" not in again.state()
+
+
+def test_a_loop_whose_local_layers_have_changed_is_told_how_to_begin_anew(tmp_path):
+    def run(classes, resume):
+        net = nn.Sequential(nn.Linear(6, 4), nn.Linear(4, classes))
+        options = {"shared": lambda name: name[0] == "0", "state_dir": tmp_path, **LOCAL}
+        with p2pfl.join("local", net, resume=resume, **options) as swarm:
+            swarm.step()
+        return swarm.provenance.age
+
+    assert run(2, resume=True) == 1
+    with pytest.raises(StateError, match=r"local '1.weight'.*anew with join\(resume=False\)"):
+        run(3, resume=True)
+    assert (run(3, resume=False), run(3, resume=True)) == (1, 2)
