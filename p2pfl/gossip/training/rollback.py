@@ -1,7 +1,7 @@
 """Recovery from failed steps.
 
 A failed step is recorded and changes nothing. Repeated failures roll back to the last weights that
-trained successfully.
+trained successfully, unless the data have caused them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from p2pfl.core.parameters import chunks, is_finite
 from p2pfl.core.parameters.arrays import Array, Arrays
 from p2pfl.core.parameters.parts import PART_VALUES
 from p2pfl.core.results.provenance import DAY_S
-from p2pfl.errors import LearnerError
+from p2pfl.errors import LearnerError, TaskError
 from p2pfl.gossip.rules.exchange import GossipState
 from p2pfl.gossip.training.progress import Progress
 from p2pfl.ports import Clock, Executor, Scratch
@@ -80,7 +80,9 @@ class Rollback:
         self._failures += 1
         detail = f"{error}; the update was dropped"
         has_overflowed = not is_finite(self.state.weights.read())
-        broken = has_overflowed or self._failures >= _TRIES_BEFORE_ROLL_BACK
+        # bad data say nothing about the weights, and may go on while the peers learn
+        may_be_weights = not isinstance(error.__cause__, TaskError)
+        broken = has_overflowed or (may_be_weights and self._failures >= _TRIES_BEFORE_ROLL_BACK)
         # a failing learner must not bring back, for all members, the model that was given up
         may_return = self._good and (has_overflowed or not self._is_from_before_restore(self._good))
         if broken and may_return and self._good is not None:

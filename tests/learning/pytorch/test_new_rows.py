@@ -157,3 +157,15 @@ async def test_a_service_names_a_late_failure_and_trains_on(start):
         assert "IndexError" in status["refused_reload"]
         assert status["rows"] == 20
         await until(lambda: node.status()["own_steps"] > status["own_steps"])
+
+
+async def test_a_stream_whose_source_stays_down_rolls_no_weights_back(start, caplog):
+    arrived = iter([IDS[:4]] * 200)
+
+    def stream():
+        yield from map(pair, arrived)
+        raise OSError("the source is down")
+
+    async with start(task=task_of(stream)) as node:
+        await until(lambda: node.status()["faults"].get("training", 0) >= 3)
+    assert "rolled back" not in caplog.text
