@@ -60,6 +60,7 @@ class BestModel:
         provenance: of the best model, with its newest score; None until one is kept.
         evaluation: of that model, if this process has measured it on the present test data.
         served: that model itself, while it is the swarm's best and is served.
+        company: whose data the present model has learnt.
         is_current: see `Baseline`.
     """
 
@@ -97,7 +98,7 @@ class BestModel:
         self._is_outdated = False
         if provenance is not None and provenance.score is not None:
             self._resume(provenance, provenance.score, saved)
-        self._company = Company(self._company_of_best)
+        self.company = Company(self._company_of_best)
         last = self._previous or saved.score
         results.test_set = last.test_set if last else 0.0
         self.served: Checkpoint | None = None
@@ -191,6 +192,8 @@ class BestModel:
             return
         model = await self.load()
         found = await evaluate(model.weights, model.learner) if model else None
+        if self.provenance is not best:  # the swarm's best has taken its place meanwhile
+            return
         self._is_unscored = model is not None and found is None
         if found is not None and (score := self._results.score_of(found)):
             self._take_new_score(best, score, found, is_expected=is_due)
@@ -235,7 +238,7 @@ class BestModel:
 
     def _may_lean(self, score: Score) -> bool:
         """Whether members are away, and these rows would reward a model for forgetting them."""
-        record, missed = self._node.member_record, self._company.unsettled
+        record, missed = self._node.member_record, self.company.unsettled
         staying = 1 + len(record.present)
         if not is_quorum(staying, staying + len(record.away)):
             # one who sleeps in turn, or stays away for a day, is no longer among the contributors
@@ -249,7 +252,7 @@ class BestModel:
         """
         assert self.provenance is not None
         is_best_alone = not self._company_of_best
-        lacks_members = not self._company.settled <= self._company_of_best
+        lacks_members = not self.company.settled <= self._company_of_best
         lacks_members &= is_best_alone or not score.has_all_classes  # else the score shows them
         is_replaced = generation_of(self.provenance.age) < generation_of(self._node.state.age)
         if not (lacks_members or self._is_given_up or is_replaced):
@@ -296,7 +299,7 @@ class BestModel:
         if self._is_outdated:
             # the first evaluation since may still be of the old model
             self.provenance = self.evaluation = self._previous = self._present = None
-            self._company, self._company_of_best = Company(), frozenset()
+            self.company, self._company_of_best = Company(), frozenset()
             self._is_outdated = self._has_fallen = self._is_unscored = False
             return
         if self._is_unscored:
@@ -304,7 +307,7 @@ class BestModel:
         # a loop has asked before, and has copied the weights only if the answer was yes
         has_weights = self.is_beaten_by(found) or not self._node.learner.is_loop
         if is_gossip:  # in other modes all members have trained every model
-            self._company.observe(self._latest())
+            self.company.observe(self._latest())
         if has_weights and self.is_beaten_by(found):
             provenance = replace(self._latest().of_model(MEAN), age=age, score=score)
             self._keep(self._results.model(weights(), provenance), found)
@@ -323,8 +326,8 @@ class BestModel:
 
     def _take_company(self) -> None:
         """Members that sleep in turn stay in it, or each return would count as a newcomer."""
-        settled = self._company.settled
-        if not (settled or self._company.unsettled):  # the node has become a swarm of its own
+        settled = self.company.settled
+        if not (settled or self.company.unsettled):  # the node has become a swarm of its own
             self._company_of_best = frozenset()
         self._company_of_best |= settled
 

@@ -86,7 +86,7 @@ class Verdict(Enum):
 
 
 def judge(members: Collection[Comparison | None], *, was_served: bool) -> Verdict:
-    """Pool the comparisons of the present members that train.
+    """Pool the comparisons of the members that train.
 
     Args:
         members: None for one that has yet to score `best`. Until all have, a node may stop serving
@@ -95,14 +95,15 @@ def judge(members: Collection[Comparison | None], *, was_served: bool) -> Verdic
     """
     stated = [one for one in members if one is not None]
     leads = [one.lead for one in stated if one.lead.rows]
+    is_outdated = any(one.is_outdated for one in stated)
     if not leads:
-        return Verdict.AHEAD if was_served else Verdict.UNCLEAR
+        return Verdict.AHEAD if was_served and not is_outdated else Verdict.UNCLEAR
     is_complete = len(stated) == len(members)
     figure = _pooled([(one.rows, one.gain, one.error) for one in leads])
     accuracy = _pooled([(one.rows, one.accuracy_gain, one.accuracy_error) for one in leads])
     if not (figure > 0 and accuracy > 0):
         return Verdict.BEHIND if is_complete else Verdict.UNCLEAR
-    if any(one.is_outdated for one in stated):
+    if is_outdated:
         return Verdict.OUTDATED
     is_clear = figure > CLEARLY and accuracy > 1 and sum(one.blocks for one in leads) >= BLOCKS_MIN
     begins = is_complete and (is_clear or any(one.is_served for one in stated))

@@ -366,6 +366,8 @@ class Keeper:
         """Have the shared and the best model scored again."""
         self._shared_evaluated = None
         self.best.on_new_test_data()
+        if self.swarm_best is not None:
+            self.swarm_best.on_new_test_data()
 
     async def score_best(
         self, present: Evaluation, evaluate: Callable[..., Awaitable[Evaluation | None]]

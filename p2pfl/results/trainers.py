@@ -7,6 +7,7 @@ its model, which need not be those who sign it. Each run begins with an empty se
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from p2pfl.core.generations import steps_of
@@ -97,6 +98,10 @@ class Company:
         self.unsettled: frozenset[str] = frozenset()
         self._counts_from = dict.fromkeys(settled, 0)  # by id, in the model's steps
         self._steps = 0
+
+    def counts(self, node: str, age: int) -> bool:
+        """Return whether the model of this age had had the time to learn a member's data."""
+        return self._counts_from.get(node, math.inf) <= steps_of(age)
 
     def observe(self, present: Provenance) -> None:
         """Take the model as it is now."""

@@ -161,7 +161,7 @@ def is_picked_privately(found: CheckpointFile) -> bool:
 def _listed(path: Path) -> Listed:
     about = read_about(path)
     reason = about.get(KEPT_AS, LATEST)
-    name = LATEST if reason == LATEST else path.stem.removeprefix(f"{BEST}-")
+    name = LATEST if reason == LATEST else path.stem.rpartition("-")[2]
     try:
         provenance, layout = provenance_text.decode(about), about["layout"]
     except ValueError, LookupError:

@@ -100,6 +100,7 @@ CLAIMS = [
         """
         Ack: own_steps
         Estimate: trainers
+        Offer: trainers
         Exchange: cycle_steps own_steps
         ModelReply: own_steps
         Packet: bandwidth own_steps quiet_s
@@ -128,7 +129,7 @@ CLAIMS = [
         """
         Measure: name value
         Receipt: loss scores
-        status: accuracy alarm held_out own_accuracy scored_model serves test test_loss
+        status: accuracy alarm best own_accuracy scored_model serves test test_loss
         """,
     ),
     claim("number of test rows", "held-out rows", "Receipt: test_rows"),
@@ -183,6 +184,7 @@ PROTOCOL = names("""
     Copied: held
     CopyModel: count model start
     Estimate: age asked_at_age model proposer
+    Offer: age made_at model
     Exchange: age digest lag_cycles proof residence_s seq weight
     Findings: version
     Flow: age mass_ratio seq staleness weight
@@ -218,7 +220,7 @@ PROTOCOL = names("""
     SignedNote: data proof
     Site: node
     Statement: answer ending generation has_data is_urgent layout members met proposal result run
-        wants collection estimate leans
+        wants collection estimate leans takes_offers offer
     Summary: is_withheld version
     Sync: digest inventory pieces compressed
     Synced: digest inventory pieces compressed

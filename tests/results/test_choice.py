@@ -42,6 +42,7 @@ CASES = {
     "a member without test rows has no say": ([member(3), SILENT], False, AHEAD),
     "no test rows show nothing": ([SILENT], False, UNCLEAR),
     "and change nothing": ([SILENT], True, AHEAD),
+    "unless data have changed": ([Comparison("id", False, True)], True, UNCLEAR),
     "outdated test rows": ([member(9), member(9, is_outdated=True)], True, OUTDATED),
     "data that no test rows stand for": (
         [member(9), Comparison("id", False, True)],

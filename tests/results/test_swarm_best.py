@@ -181,6 +181,47 @@ async def test_a_member_without_test_data_follows_and_one_that_cannot_is_a_doubt
     assert (devices[0].served != "mean") == serves_best
 
 
+@pytest.mark.slow
+@virtual
+async def test_each_run_that_ends_with_the_same_best_model_keeps_its_result(swarm, tmp_path):
+    devices = await overfitted(swarm, tmp_path)
+    best = devices[0].served
+    await devices[0].node.sealer.finish()
+    await asyncio.sleep(8)
+    for device in devices:
+        device._options["stop"] = {"next_run": True}
+        device.start()
+    await asyncio.sleep(4)
+    await devices[0].node.sealer.finish()
+    await asyncio.sleep(4)
+    results = list_models(tmp_path / "a1").results()
+    ends = {name: (one.id, one.provenance.sealed.is_final) for name, one in results.items()}
+    assert ends == {"run-1": (best, True), "run-2": (best, True)}
+
+
+@pytest.mark.slow
+@virtual
+async def test_a_newcomer_with_untested_classes_ends_the_choice_also_once_it_has_left(
+    swarm, tmp_path
+):
+    class OfClasses(Device):
+        def learner(self):
+            is_new = self.name == "c3"
+            self.rows = np.flatnonzero((np.maximum(Y, NOISY) >= 7) == is_new)
+            self.rows = self.rows[Y[self.rows] >= 7] if is_new else self.rows
+            self.rows = self.rows[self.name == "b2" :: 2][:100]
+            return super().learner()
+
+    devices = [OfClasses(swarm, tmp_path, place, TEST_Y < 7) for place in range(2)]
+    await asyncio.sleep(12)
+    assert devices[0].served == devices[1].served != "mean"
+    OfClasses(swarm, tmp_path, 2, TEST_Y < 7)
+    await asyncio.sleep(5)
+    assert [device.served for device in devices] == ["mean", "mean"]
+    await swarm.stop("c3")
+    assert await served_during(6, devices) <= {"mean", "shared"}
+
+
 @virtual
 async def test_a_swarm_that_still_learns_sends_nothing_for_its_best(swarm, tmp_path):
     slow = {"train": PACE | {"steps_max": 2}}

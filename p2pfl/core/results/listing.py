@@ -29,7 +29,7 @@ from p2pfl.core.results.seal import short_id
 
 MODELS_MAX = 24
 REPLACED_MAX = 8
-_SEALED_ID = re.compile("[0-9a-f]{12}")
+_SEALED_ID = re.compile("(run-[0-9]+-)?[0-9a-f]{12}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +196,10 @@ def model_id(provenance: Provenance) -> str:
 
 
 def file_stem(provenance: Provenance) -> str:
-    """The name of a kept model's file; the swarm's `best` has the id of a seal of it."""
+    """The name of a kept model's file; the swarm's `best` and its seals in all runs have one id."""
+    seal = provenance.sealed.seal if provenance.sealed else None
+    if seal is not None and seal.is_of_best and provenance.run > 1:
+        return f"{name_of_run(provenance.run)}-{seal.model_id}"
     return f"{BEST}-" * bool(provenance.digest) + model_id(provenance)
 
 

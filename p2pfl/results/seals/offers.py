@@ -45,6 +45,7 @@ class Offers:
         self._node, self._kept, self._results = node, keeper.best, keeper.results
         self._sealing, self._copies, self._credit = sealing, copies, credit
         self._offered_at = self._bytes_due = -math.inf
+        self._offer: Offer | None = None
         self._best.can_compare = self._do_all_take_part
         sealing.state(takes_offers=True)
         if (served := self._kept.served) is not None:  # from before a restart
@@ -54,9 +55,11 @@ class Offers:
     async def follow(self) -> None:
         """Take the offer that stands, decide what is served, and make an offer if one is due."""
         sealing, best = self._sealing, self._best
-        offer = self._standing()
-        if offer != sealing.ledger.own.offer:
-            sealing.state(offer=offer)
+        self._offer = offer = self._standing()
+        # only holders restate it, so an offer ends if its maker leaves before anybody has a copy
+        restated = offer if offer and self._copies.get(offer.model) is not None else None
+        if restated != sealing.ledger.own.offer:
+            sealing.state(offer=restated)
         held = best.model.provenance.digest if best.model else ""
         if held != (offer.model.hex() if offer else ""):
             best.hold(self._model_of(offer) if offer else None)
@@ -76,7 +79,7 @@ class Offers:
     def sources(self) -> dict[bytes, list[str]]:
         """Return the digest of the standing offer's model, with the members that may have it."""
         ledger = self._sealing.ledger
-        if (offer := ledger.own.offer) is None:
+        if (offer := self._offer) is None:
             return {}
         stating = (node for node, one in ledger.present().items() if one.offer == offer)
         return {offer.model: [node for node in stating if node != ledger.me]}
@@ -90,7 +93,7 @@ class Offers:
         ]
         if len({*offers}) < 2:
             return next(iter(offers), None)
-        stated = [self._best.own(), *self._best.of_peers()]
+        stated = [self._best.own(), *map(self._best.stated_by, self._node.member_record.present)]
         servers = Counter(one.model for one in stated if one and one.is_served)
         return max(offers, key=lambda one: (servers[short_id(one.model)], one.made_at, one.model))
 
@@ -120,7 +123,8 @@ class Offers:
             of_model.trained_by if of_model.digest else {*of_model.contributors, self._node.id}
         )
         digest, keys = self._copies.add(model.weights), pack_keys(map(key_of, trainers))
-        self._sealing.state(offer=Offer(digest, of_model.age, made_at, keys))
+        self._offer = Offer(digest, of_model.age, made_at, keys)
+        self._sealing.state(offer=self._offer)
 
     def _model_of(self, offer: Offer) -> Checkpoint | None:
         """Return its model if that has arrived, and charge its bytes."""

@@ -117,7 +117,7 @@ def test_a_site_that_states_no_lean_is_not_waited_for_and_still_signs(monkeypatc
 def test_a_stored_statement_of_0_17_is_read_as_one_without_a_lean():
     statement = Statement("east", "0" * 16, has_data=True)
     fields = msgpack.unpackb(pack(replace(statement, leans=True)))
-    assert unpack_statement(msgpack.packb(fields[:-3])) == statement
+    assert unpack_statement(msgpack.packb(fields[:-5])) == statement
 
 
 def test_an_outdated_estimate_is_left_out():
