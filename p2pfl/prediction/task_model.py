@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import time
+from collections.abc import Set
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -152,12 +152,12 @@ class _Builder:
             raise StateError(f"{self._path} is damaged: it has weights that are not finite")
         content = b"".join(np.ascontiguousarray(arrays[name]).data for name in sorted(arrays))
         predictor = self._make(wrapped)
-        self._check_whole(saved, predictor)
+        self._check_whole(saved, predictor, self._local - wrapped.keys())
         return Served(predictor, saved, id_of(saved, content))
 
-    def _check_whole(self, saved: SavedModel, predictor: Predictor) -> None:
+    def _check_whole(self, saved: SavedModel, predictor: Predictor, lacking: Set[str]) -> None:
         """The task rebuilds a constant buffer, but would leave a local layer untrained."""
-        if not (lacking := saved.about.get(LACKS_LOCAL)) or predictor.module is None:
+        if not lacking or predictor.module is None:
             return
         from p2pfl.learning.pytorch.tensors import named_layers
 
@@ -165,14 +165,13 @@ class _Builder:
             prefix + name: None
             for prefix, layer in named_layers(predictor.module)
             for name in (*layer._parameters, *layer._buffers)
-            if name in layer._parameters or name.startswith("running_")
+            if prefix + name in lacking and (name in layer._parameters or "running_" in name)
         }
-        trained = [*renamed(tensors, self._own), *tensors]
-        if name := next((one for one in trained if json.dumps(one) in lacking), None):
-            raise ConfigError(
-                f"{self._path} lacks '{name}', which is local and has stayed on its device; "
-                "export the model there"
-            )
+        if name := next(iter(renamed(tensors, self._own)), None):
+            why = "which the task has gained since; give the task that has trained it"
+            if LACKS_LOCAL in saved.about:
+                why = "which is local and has stayed on its device; export the model there"
+            raise ConfigError(f"{self._path} lacks '{name}', {why}")
 
     def _build(self, saved: SavedModel) -> None:
         about = saved.about
@@ -198,6 +197,7 @@ class _Builder:
         self._check(learner, replace(saved, arrays=renamed(saved.arrays, wrapped)))
         assert learner.predictor is not None
         self._layout, self._own, self._wrapped = learner.layout, own, wrapped
+        self._local = with_prefix(learner.state(), MODEL).keys()
         self._make = partial(with_preparation, task, parts.schema, learner.predictor)
 
     def _check(self, learner: Learner, saved: SavedModel) -> None:

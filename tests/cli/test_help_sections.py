@@ -15,7 +15,9 @@ from p2pfl.cli import cli
         (["node", "--help"], "To begin with:\n  --swarm ", ["-h,"]),
     ],
 )
-def test_beginners_come_first_and_everything_has_its_section(command, first, other):
+def test_beginners_come_first_and_everything_has_its_section(command, first, other, monkeypatch):
+    # click keeps a command's help option, which lacks -h if a test has called it without its group
+    monkeypatch.setattr(cli.get_command(None, "node"), "_help_option", None)
     text = CliRunner().invoke(cli, command).output
     assert first in text
     last_section = text.partition("Other:\n")[2].partition("\n\n")[0]

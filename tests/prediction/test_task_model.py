@@ -245,3 +245,22 @@ def test_the_server_answers_whatever_the_model_does(predict, batch, outputs, mon
     model = Served(Predictor(None, predict), None, "id")
     answer = TaskServer(None, 10**6)._answer(model, None, json.dumps(batch).encode())
     assert json.loads(answer.body) == {"model": "id", "outputs": outputs}
+
+
+@pytest.mark.slow
+async def test_a_local_layer_that_the_file_lacks_is_refused(tmp_path):
+    nn = pytest.importorskip("torch").nn
+
+    def task(*more):
+        data = X, (X[:, 0] > 0).astype(int)
+        model = nn.Sequential(nn.Linear(3, 4), nn.Linear(4, 2), *more)
+        return SimpleNamespace(
+            model=model, shared=lambda name: name.startswith("0."), train_data=data, test_data=data
+        )
+
+    own = await train(task(), tmp_path / "state")
+    np.testing.assert_array_equal(
+        p2pfl.load(tmp_path / "state", task=task()).predict(X), own.predict(X)
+    )
+    with pytest.raises(ConfigError, match=r"lacks '2\.weight', which the task has gained"):
+        p2pfl.load(tmp_path / "state", task=task(nn.Linear(2, 2)))
