@@ -205,7 +205,7 @@ class Keys:
                 *(path, key.tag),
             )
         stays = f"the key file has changed, but the node stays under key {self.holder.ring.key.tag}"
-        self._warn("key file", why and f"{stays}: {why}")
+        self._node.recorder.warn("key file", why and f"{stays}: {why}")
 
     def _on_new_key(self) -> None:
         """It is saved before any peer hears of it, so that a restart never goes back on it."""
@@ -240,18 +240,9 @@ class Keys:
         try:
             self._save()
         except OSError as error:
-            self._warn("keyring", self._unsaved(error))
+            self._node.recorder.warn("keyring", self._unsaved(error))
         else:
-            self._warn("keyring", "")
-
-    def _warn(self, subject: str, text: str) -> None:
-        """Log a warning once, and show it in the status until its text is empty."""
-        warnings = self._node.recorder.warnings
-        if not text:
-            warnings.pop(subject, None)
-        elif warnings.get(subject) != text:
-            warnings[subject] = text
-            log.warning("%s", text)
+            self._node.recorder.warn("keyring", "")
 
     def _save_and_read_users(self) -> Ring | None:
         self._try_to_save()

@@ -7,7 +7,6 @@ try any from about the time of the restored model, it says so.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -20,9 +19,10 @@ from p2pfl.errors import ConfigError, LearnerError
 from p2pfl.ports import MODEL, Checkpoint, Learner, ModelStore, State
 from p2pfl.runtime.recorder import Recorder
 
-log = logging.getLogger(__name__)
-
-_WARNING = "local layers"
+_NO_MATCH = (
+    "this node has no local layers that are known to fit the restored model, so it may predict "
+    "badly until it has trained them again"
+)
 
 
 def kept_models(store: ModelStore, in_memory: Sequence[Checkpoint]) -> Iterator[Checkpoint]:
@@ -78,13 +78,7 @@ def take(learner: Learner, kept: State) -> None:
 
 def tell(recorder: Recorder, *, has_match: bool) -> None:
     """Warn in the log and the status if a restore has left the node without fitting layers."""
-    recorder.warnings.pop(_WARNING, None)
-    if not has_match:
-        recorder.warnings[_WARNING] = text = (
-            "this node has no local layers that are known to fit the restored model, so it may "
-            "predict badly until it has trained them again"
-        )
-        log.warning("%s", text)
+    recorder.warn("local layers", "" if has_match else _NO_MATCH)
 
 
 def _layers(state: State) -> State:

@@ -186,9 +186,4 @@ class SwarmBest:
             score = self._results.score_of(self._found) if self._found else None
             provenance = replace(model.provenance, at=self._results.now(), score=score)
             kept.serve(replace(model, provenance=provenance), self._found)
-        warnings = self._node.recorder.warnings
-        if self.verdict is not Verdict.OUTDATED:
-            warnings.pop(STATUS_KEY, None)
-        elif STATUS_KEY not in warnings:
-            warnings[STATUS_KEY] = _OUTDATED
-            log.warning("%s", _OUTDATED)
+        self._node.recorder.warn(STATUS_KEY, _OUTDATED if self.verdict is Verdict.OUTDATED else "")

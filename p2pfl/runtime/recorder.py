@@ -171,10 +171,13 @@ class Recorder:
         has_mixed = any(self.counters.staleness_counts) or self.counters.initiator[Outcome.SWAP]
         return None if has_mixed else self.warnings.get("failure")
 
-    def warn_of_codec(self, text: str) -> None:
-        """Log a warning, and show it in the status."""
-        self.warnings["codec"] = text
-        log.warning("%s", text)
+    def warn(self, subject: str, text: str) -> None:
+        """Log a warning once, and show it in the status until its text is empty."""
+        if not text:
+            self.warnings.pop(subject, None)
+        elif self.warnings.get(subject) != text:
+            self.warnings[subject] = text
+            log.warning("%s", text)
 
     def members(self, changes: Iterable[events.MemberChanged]) -> None:
         """Record membership changes."""

@@ -465,7 +465,8 @@ class Initiator:
         lost = relative_error(encoded, values)
         self._is_codec_untried = not values.any()
         if lost > _LOSS_MAX:
-            self.rpc.recorder.warn_of_codec(
+            self.rpc.recorder.warn(
+                "codec",
                 f"your codec '{encoded.codec}' changes the weights by {lost:.0%} of their norm, "
                 "which can ruin training, since it gets whole weights and not updates; to send "
                 "fewer values, set gossip.part with a built-in codec",

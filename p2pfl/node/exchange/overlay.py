@@ -13,7 +13,6 @@ An entry is hearsay: a member gets models only once it has spoken to this node.
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -29,8 +28,6 @@ from p2pfl.errors import WireError
 from p2pfl.node.exchange.partners import Partners
 from p2pfl.node.peers.rpc import Rpc
 from p2pfl.runtime.work import Spawn
-
-log = logging.getLogger(__name__)
 
 _FILLING_S = 30.0
 """The time that a new directory is given to fill; members may join all the time."""
@@ -200,9 +197,7 @@ class Overlay:
             )
         else:
             return
-        if rpc.recorder.warnings.get("topology") != text:
-            rpc.recorder.warnings["topology"] = text
-            log.warning("%s", text)
+        rpc.recorder.warn("topology", text)
 
     # --- comparing directories -------------------------------------------------------------------
 
