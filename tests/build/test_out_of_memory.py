@@ -62,7 +62,8 @@ async def test_nodes_save_and_stop_when_they_cannot_mix(tmp_path, monkeypatch, c
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "place", ["absence.shared_model.SharedModel.copy_if_shared", "results.sealer.Sealer._answer"]
+    "place",
+    ["absence.shared_model.SharedModel.copy_if_shared", "results.seals.sealer.Sealer._answer"],
 )
 async def test_a_node_saves_and_stops_when_it_cannot_keep_or_seal(tmp_path, monkeypatch, place):
     monkeypatch.setattr(f"p2pfl.{place}", exhaust)
