@@ -80,6 +80,8 @@ async def test_sites_behind_nats_and_a_proxy_learn_though_a_host_is_killed(
 
     assert "s3cret" not in sites[2].output + sites[2].errors
     new = patients(200, 9, ["west"], ages=(38, 47))
-    result = await p2pfl("predict", str(sites[2].state_dir), str(write(tmp_path / "new.csv", new)))
+    rows = str(write(tmp_path / "new.csv", new))
+    # the last seal may be from before the steps that were awaited
+    result = await p2pfl("predict", str(sites[2].state_dir), rows, "--model", "mean")
     predicted = [row["prediction"] for row in csv.DictReader(io.StringIO(result.out))]
     assert predicted.count("ill") > 150, "the site behind the proxy has learnt it from another"
