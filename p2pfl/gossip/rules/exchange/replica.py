@@ -14,7 +14,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import cached_property
-from itertools import product
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -373,10 +372,11 @@ class Replica:
         self.weights.on_written()
         if self.cues is not None:
             # A codec spreads its rounding over a block, and no gradient would take it out of these.
-            for at, values in product(self.cues.zeros, (self.x, self.mean.values)):
-                if values is not None:
-                    with self.arrays.working():
-                        values[at] = 0
+            for at in self.cues.zeros:
+                with self.arrays.working():
+                    self.x[at] = 0
+                    if (mean := self.mean.values) is not None:
+                        mean[at] = 0
             self.cues.on_flow(part)
 
     def roll_back(self, good: Vector) -> Mixing:
