@@ -17,8 +17,10 @@ from annotated_types import Ge, Gt, Le, Lt
 from pydantic import BaseModel, BeforeValidator
 from pydantic.fields import FieldInfo
 
-from p2pfl.config import DeviceConfig, NodeConfig
+from p2pfl.cli.help_sections import NODE_OPTIONS
+from p2pfl.config import OPTION_ALIASES, DeviceConfig, NodeConfig
 from p2pfl.config.auto import AUTO, WithAuto
+from p2pfl.config.device import TableConfig
 from p2pfl.scenario import spec
 from p2pfl.scenario.spec import FAULTS
 
@@ -29,8 +31,7 @@ HEAD = """# Configuration
 
 These are the keys of `p2pfl node --config FILE.toml`. `--set gossip.codec=int8` sets one on the
 command line. Options win over `--set`, which wins over the file. A name that ends in `_s` is in
-seconds. Where the default is `"auto"`, the node adapts the value, while a value that you give holds
-as it is.
+seconds. The node adapts a value that is `"auto"`, and keeps one that you give.
 
 ```toml
 task = "digits"
@@ -40,6 +41,10 @@ peers = ["192.168.1.5:4000"]
 [gossip]
 codec = "int8"
 ```
+"""
+
+OPTIONS = """Most of these keys are also options, with dashes for underscores.
+[`p2pfl node --help`](reference/cli.md) explains them.
 """
 
 TRAIN = " [The update rule](optimizer.md) says when each of its stages is on."
@@ -83,6 +88,9 @@ WITH_A_SECTION = {NodeConfig, spec.Expect, *(model for _, model, _ in TABLES)}
 DEFAULTS_AT_START = {"name": "the host name"}
 """Of keys whose default in the model is replaced when a node starts."""
 
+AS_OPTIONS = DeviceConfig, TableConfig
+"""Nearly all their keys are options, so the page leaves the descriptions of those to the help."""
+
 WORDS = {
     "name": "the scenario's name; by default that of its file",
     "description": "a sentence for people",
@@ -125,16 +133,42 @@ def scenario_page() -> str:
 def rows(model: type[BaseModel]) -> list[str]:
     """One table: a row for each key that is not a table itself."""
     lines = ["| key | default | what it does |", "|---|---|---|"]
+    options = options_of(model) if model in AS_OPTIONS else {}
     for name, field in model.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
             continue
+        if any(name in keys for keys in options.values()):
+            continue
         default = "required" if field.is_required() else f"`{shown(field.default)}`"
-        default = DEFAULTS_AT_START.get(name, default)
         if issubclass(model, WithAuto) and name in model.AUTO_KEYS:
             default = f"`{shown(AUTO)}`"
         what = described(field, field.description or "")
         lines.append(f"| `{name}` | {default} | {what} |")
-    return lines
+    if not options:
+        return lines
+    listed = [OPTIONS, "| purpose | keys (default) |", "|---|---|"]
+    for purpose, keys in options.items():
+        named = (with_default(key, model.model_fields[key]) for key in keys)
+        listed.append(f"| {purpose.lower()} | {', '.join(named)} |")
+    return [*listed, "", "The rest have no option:", "", *lines]
+
+
+def options_of(model: type[BaseModel]) -> dict[str, list[str]]:
+    """Its keys that are options of `p2pfl node`, by their section of the help."""
+    found: dict[str, list[str]] = {}
+    for purpose, options in NODE_OPTIONS.items():
+        for option in options.split():
+            name = option.removeprefix("--").replace("-", "_")
+            if (key := OPTION_ALIASES.get(name, name)) in model.model_fields:
+                found.setdefault(purpose, []).append(key)
+    return found
+
+
+def with_default(key: str, field: FieldInfo) -> str:
+    """A key, and its default unless that is empty."""
+    if field.default in (None, (), ""):
+        return f"`{key}`"
+    return f"`{key}` ({DEFAULTS_AT_START.get(key, f'`{shown(field.default)}`')})"
 
 
 def scenario_rows(model: type[BaseModel]) -> list[str]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from pydantic import BaseModel
 
+from p2pfl.cli.node import node as node_command
 from p2pfl.config import DeviceConfig
 from p2pfl.scenario import spec
 from tests.docs.reading import DOCUMENTS, ROOT
@@ -28,9 +29,24 @@ def test_the_page_on_configuration_names_every_key_with_a_description() -> None:
     page = GENERATED["page"]()
     assert "| `reply_cache_bytes` | `67108864` | size of" in page
     assert re.search(r"^\| `epsilon` .*\(0\.1 to 10\) \|$", page, re.M)
-    assert re.search(r"^\| `precision` .*`bfloat16`", page, re.M)
-    assert "| `name` | the host name |" in page
+    assert re.search(r"^\| `preset` .*`default`", page, re.M)
+    assert "`name` (the host name)" in page
+    assert '`precision` (`"float32"`)' in page
     assert "None |" not in page.replace("None: chance |", "")
+
+
+def test_each_key_is_explained_on_that_page_or_in_the_help_to_which_it_points() -> None:
+    helped = {option.name: getattr(option, "help", None) for option in node_command.params}
+    sections = GENERATED["page"]().split("\n## ")[1:]
+    for section in sections:
+        table = re.match(r"`\[(\w+)]`", section)
+        model = DeviceConfig.model_fields[table[1]].annotation if table else DeviceConfig
+        for key, field in model.model_fields.items():
+            if isinstance(field.default, BaseModel):
+                assert any(one.startswith(f"`[{key}]`") for one in sections), key
+            elif not re.search(rf"^\| `{key}` .*{re.escape(field.description)}", section, re.M):
+                assert f"`{key}`" in section.partition("p2pfl node --help")[2], key
+                assert field.description[1:] in helped[key], key
 
 
 def test_the_page_on_scenarios_names_every_key_of_every_table() -> None:
