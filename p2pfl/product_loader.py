@@ -3,7 +3,7 @@
 The node never imports `p2pfl.products`, not even for types. It tells from an option, or from a
 mark or test below, that a product is needed, and only then reads its entry from this module.
 
-`build`, `report` and `scenario` each state the types of their entries in a protocol `_Products`.
+`build`, `cli`, `report` and `scenario` state the types of their entries in a protocol `_Products`.
 The other entries are typed here. `products/conformance.py` has mypy check all of them.
 """
 
@@ -44,6 +44,12 @@ _ENTRIES = {
     "TableModel": "tables.report.content:TableModel",  # a report on a model with `SPEC_FACT`
     "participants": "tables.report.participants:participants",  # its section on the records
     "summed": "tables.report.summed:",  # a report on a model with `SUMS_FACT`
+    "table_server": "tables.serving.server:table_server",  # `serve` has a model with `SPEC_FACT`
+    "export_onnx": "cli.export_onnx:export_onnx",  # `export` is to write an .onnx file
+    "invite_to_study": "cli.study:invite_to_study",  # `invite` is given a study
+    "approved_study": "study.approval:approved_study",  # `status` lists the node of a study
+    "RosterNews": "cli.roster_news:RosterNews",  # `node` has a roster
+    "task_hint": "cli.task_hint:task_hint",  # `node` has an invitation, but no task
 }
 
 

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.export_onnx import export_onnx
 from p2pfl.cli.export_source import export_source
 from p2pfl.cli.models import (
     check_trained,
@@ -19,6 +18,7 @@ from p2pfl.cli.models import (
 )
 from p2pfl.cli.options import UserPath, allow_code, json_option, missing_packages, quiet_option
 from p2pfl.cli.output import echo, progress_note
+from p2pfl.cli.product_parts import products
 from p2pfl.core.generations import steps_of
 from p2pfl.errors import ConfigError
 from p2pfl.product_loader import SPEC_FACT
@@ -137,7 +137,7 @@ def export(
             raise ConfigError(
                 "an .onnx file is for tables; leave --mine, --pretrained and --task out"
             )
-        export_onnx(
+        products.export_onnx(
             state_dir,
             out,
             model=model,

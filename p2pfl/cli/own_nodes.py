@@ -7,6 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.cli.output import table_lines
+from p2pfl.cli.product_parts import products
 from p2pfl.cli.resolve import is_running, own_state_dirs, path_text
 from p2pfl.errors import StateError
 from p2pfl.storage.identity import IDENTITY, JOURNAL, STUDY_FOLDER, swarm_of
@@ -28,11 +29,8 @@ def own_node_lines() -> list[str]:
 
 
 def _purpose(state_dir: Path) -> str:
-    if (state_dir / STUDY_FOLDER).is_dir():
-        from p2pfl.products.study.approval import approved_study
-
-        if (study := approved_study(state_dir)) is not None:
-            return f"study '{study.name}'"
+    if (state_dir / STUDY_FOLDER).is_dir() and (study := products.approved_study(state_dir)):
+        return f"study '{study.name}'"
     try:
         return f"swarm '{swarm_of(state_dir)}'"
     except StateError:

@@ -20,6 +20,7 @@ from p2pfl.cli.models import (
 )
 from p2pfl.cli.options import FloatRange, UserPath, allow_code, quiet_option
 from p2pfl.cli.output import echo
+from p2pfl.cli.product_parts import products
 from p2pfl.cli.unattended import run_unattended
 from p2pfl.config import TableConfig
 from p2pfl.config.configuring import from_mapping
@@ -114,13 +115,7 @@ def serve(
     models: Following[Any]
     server: Server[Any]
     if SPEC_FACT in saved.about and task is None:
-        from p2pfl.products.tables.model.predictor import embedders_for
-        from p2pfl.products.tables.model.site import read_options
-        from p2pfl.products.tables.serving.served_model import ModelSource
-        from p2pfl.products.tables.serving.server import PredictionServer
-
-        models = ModelSource(source, model, embedders_for(source, config, quiet=True), saved)
-        server = PredictionServer(models, bytes_max, read_options(config), hosts)
+        models, server = products.table_server(source, model, saved, config, bytes_max, hosts)
         table = models.model.predictor
         what = f"predicts {table.label} from {count_text(len(table.columns), 'column')}, listed"
         forms = "JSON or CSV"

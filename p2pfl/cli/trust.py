@@ -31,6 +31,7 @@ from p2pfl.cli.options import (
     require_empty,
 )
 from p2pfl.cli.output import echo
+from p2pfl.cli.product_parts import products
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
@@ -325,11 +326,11 @@ def invite(
     from p2pfl.lan.credentials.invitation import INVITATION_FILE, Invitation
 
     if which is not None and (which.lower().endswith((".toml", ".study")) or os.path.isfile(which)):
-        from p2pfl.cli.study import invite_to_study
-
         if name or state_dir or swarm != "default":
             raise ConfigError("a study names its own swarm; leave out --swarm, --name, --state-dir")
-        invite_to_study(Path(which), out, hosts, key_file, overwrite=overwrite, as_json=as_json)
+        products.invite_to_study(
+            Path(which), out, hosts, key_file, overwrite=overwrite, as_json=as_json
+        )
         return
     if out or hosts or key_file:
         raise ConfigError("--out, --host and --key-file are for a study; give its .toml file")

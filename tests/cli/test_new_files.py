@@ -5,8 +5,8 @@ import os
 import pytest
 
 from p2pfl.cli.new_files import write_new
-from p2pfl.cli.report_file import ReportFile
 from p2pfl.errors import ConfigError
+from p2pfl.products.cli.report_file import ReportFile
 from tests.cli.commands import output, refusal
 from tests.platforms import needs_posix
 

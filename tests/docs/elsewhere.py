@@ -18,7 +18,7 @@ ELSEWHERE = {
         "page --open"
     ],
     "tests/cli/test_serve.py::test_it_serves_the_model_of_a_task": ["serve --task"],
-    "tests/cli/test_sums.py::"
+    "tests/products/cli/test_sums.py::"
     "test_sites_get_tables_and_a_model_and_keep_them_when_their_nodes_stop": [
         "regress",
         "train --question --out",

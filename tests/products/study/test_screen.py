@@ -14,12 +14,12 @@ import pytest
 
 import p2pfl
 from p2pfl.build import run_node
-from p2pfl.cli.join import _write_report, join
 from p2pfl.cli.node import _with_next_step
 from p2pfl.cli.options import PARTIAL
-from p2pfl.cli.report_file import ReportFile
 from p2pfl.errors import PartialResultError
 from p2pfl.lan.credentials.certificates import Credentials
+from p2pfl.products.cli.join import _write_report, join
+from p2pfl.products.cli.report_file import ReportFile
 from p2pfl.products.join_page.results import result_of_training
 from p2pfl.products.tables.analytics.findings import Findings
 from p2pfl.products.tables.spec.summary import Summary

@@ -6,16 +6,20 @@ import json
 from collections.abc import Collection
 from dataclasses import replace
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any
 
 from aiohttp import hdrs, web
 
+from p2pfl.config import TableConfig
 from p2pfl.errors import ConfigError
 from p2pfl.prediction.server import JSON, Server, error_response, model_response
 from p2pfl.products.tables.cells.options import ReadOptions
-from p2pfl.products.tables.model.predictor import Predictor
+from p2pfl.products.tables.model.predictor import Predictor, embedders_for
+from p2pfl.products.tables.model.site import read_options
 from p2pfl.products.tables.serving import formats
 from p2pfl.products.tables.serving.served_model import ModelSource, ServedModel
+from p2pfl.storage.model_file import SavedModel
 
 NOTES_HEADER = "P2pfl-Notes"
 
@@ -66,6 +70,19 @@ class PredictionServer(Server[Predictor]):
         if notes:
             response.headers[NOTES_HEADER] = json.dumps(notes[:_NOTES_IN_HEADER])
         return response
+
+
+def table_server(
+    source: Path,
+    model: str | None,
+    saved: SavedModel,
+    config: TableConfig,
+    bytes_max: int,
+    hosts: Collection[str],
+) -> tuple[ModelSource, PredictionServer]:
+    """Return what follows the models of `source`, beginning with `saved`, and their server."""
+    models = ModelSource(source, model, embedders_for(source, config, quiet=True), saved)
+    return models, PredictionServer(models, bytes_max, read_options(config), hosts)
 
 
 def _answer_format(accept: str, given: str) -> str:

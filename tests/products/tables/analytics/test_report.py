@@ -7,7 +7,7 @@ import zlib
 import numpy as np
 import pytest
 
-from p2pfl.cli.stats_text import report_lines
+from p2pfl.products.cli.stats_text import report_lines
 from p2pfl.products.tables.analytics.findings import Findings, Metrics, Scores
 from p2pfl.products.tables.analytics.report import Report
 from p2pfl.products.tables.kinds.category import CategorySummary

@@ -10,11 +10,11 @@ import asyncio
 from contextlib import suppress
 
 from p2pfl.cli.options import layout_of
-from p2pfl.cli.stats import request_report
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import NetworkError, P2pflError
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.invitation import Invitation
+from p2pfl.products.cli.stats import request_report
 from p2pfl.products.tables.analytics.report import Report
 from p2pfl.support import shell, system
 from p2pfl.support.units import list_text

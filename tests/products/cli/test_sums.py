@@ -14,7 +14,7 @@ from tests.cli.commands import output, p2pfl, refusal
 from tests.products.roster.clinics import NAMES, Clinics
 from tests.products.tables.made_up import patients, write
 
-EXAMPLE = Path(__file__).parents[2] / "examples" / "ridge_sum.py"
+EXAMPLE = Path(__file__).parents[3] / "examples" / "ridge_sum.py"
 
 
 @pytest.fixture

@@ -37,7 +37,7 @@ def roll_call(state_dir: Path, heard: tuple[str, ...], again: bool, as_json: boo
     The digits prove that every site is who it says, so take them from a person whom you know, as by
     telephone, and never from the host. `p2pfl join` asks for them itself if it has a terminal.
     """
-    from p2pfl.cli import asking
+    from p2pfl.products.cli import asking
     from p2pfl.products.roster.questions_folder import Command
 
     if again and heard:

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from p2pfl.build import run_node
-from p2pfl.cli import asking
-from p2pfl.cli.roster_news import RosterNews
 from p2pfl.errors import SumError
+from p2pfl.products.cli import asking
+from p2pfl.products.cli.roster_news import RosterNews
 from p2pfl.products.roster.questions_folder import Command
 from p2pfl.products.sums.rules.question import Question
 from tests.cli.commands import json_output, output, refusal

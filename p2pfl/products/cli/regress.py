@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from p2pfl.cli import answers
 from p2pfl.cli.models import state_dir_argument
 from p2pfl.cli.options import json_option
 from p2pfl.errors import ConfigError, SumError
+from p2pfl.products.cli import answers
 
 
 @click.command(
@@ -99,7 +99,7 @@ def _check_named(names: Sequence[str], columns: Sequence[str]) -> None:
 
 def _needed_by(state_dir: Path, number: int) -> list[str]:
     """The columns in which the rows of an earlier regression have a value."""
-    from p2pfl.cli.asking import question_of
+    from p2pfl.products.cli.asking import question_of
     from p2pfl.products.tables.sums.arguments import Regress
 
     question = question_of(state_dir, number)

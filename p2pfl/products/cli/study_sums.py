@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, cast
 from p2pfl.build import banner, state_path
 from p2pfl.cli.new_files import write_new
 from p2pfl.cli.output import echo
-from p2pfl.cli.report_file import ReportFile
-from p2pfl.cli.roster_news import RosterNews
 from p2pfl.cli.typed_lines import TypedLines, has_terminal
 from p2pfl.errors import ConfigError, StateError
+from p2pfl.products.cli.report_file import ReportFile
+from p2pfl.products.cli.roster_news import RosterNews
 from p2pfl.products.roster.answers_page import Answer, answers_page, read_answers
 from p2pfl.products.roster.questions_folder import Command, QuestionsFolder, Status
 from p2pfl.products.sums.rules import wording

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pfl.cli.asking import command_for
 from p2pfl.dashboard.attendance import Attendance
+from p2pfl.products.cli.asking import command_for
 from p2pfl.products.sums.rules import wording
 from p2pfl.products.sums.rules.archive import Record
 from p2pfl.products.sums.service import Sums

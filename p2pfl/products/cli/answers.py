@@ -89,7 +89,7 @@ def asked(state_dir: Path, question: Question, *, quiet: bool = False) -> Mappin
         SumError: the question does not fit the spec, is refused, or ends without a result.
         StateError: the node has no roster, or does not run.
     """
-    from p2pfl.cli import asking
+    from p2pfl.products.cli import asking
     from p2pfl.products.tables.sums.planner import check
 
     check(question, asking.spec_of(state_dir))
@@ -107,7 +107,7 @@ def earlier(state_dir: Path, number: int, program: str) -> Mapping[str, Any]:
     Raises:
         SumError: it has no result, or is not of this program.
     """
-    from p2pfl.cli import asking
+    from p2pfl.products.cli import asking
 
     if (found := asking.question_of(state_dir, number).program) != program:
         raise SumError(

@@ -13,16 +13,16 @@ import click
 
 from p2pfl.cli.config_options import config_options
 from p2pfl.cli.help_sections import JoinCommand
-from p2pfl.cli.join_page import open_page, stop_when_stdin_closes
 from p2pfl.cli.new_files import check_new, overwrite_option
 from p2pfl.cli.node import OPTIONS, exit_now, run_here
 from p2pfl.cli.options import PARTIAL, UserPath, json_option, quiet_option, read_config
 from p2pfl.cli.output import confirm, echo
-from p2pfl.cli.report_file import ReportFile
 from p2pfl.cli.unattended import run_unattended
 from p2pfl.config import OPTIONS_IN_TABLES
 from p2pfl.config.configuring import parse_override, put
 from p2pfl.errors import ConfigError
+from p2pfl.products.cli.join_page import open_page, stop_when_stdin_closes
+from p2pfl.products.cli.report_file import ReportFile
 from p2pfl.support.system import gc_paused
 from p2pfl.support.text import json_text
 from p2pfl.support.units import list_text
@@ -139,7 +139,7 @@ def join(
     checked.check_idle()
     _get_approval(checked, is_given=(approve or "").startswith(checked.code), quiet=quiet)
     if study.method == "sums":
-        from p2pfl.cli.study_sums import StudySums
+        from p2pfl.products.cli.study_sums import StudySums
 
         sums = StudySums(report, stays=stay, quiet=quiet, verbose=verbose)
         code = run_here(

@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfl.cli import answers
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.models import model_option
 from p2pfl.cli.new_files import check_new
 from p2pfl.cli.options import UserPath, allow_code, json_option, running_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
+from p2pfl.products.cli import answers
 from p2pfl.support import system
 from p2pfl.support.units import count_text
 
@@ -97,9 +97,9 @@ def stats(
     The state directory of a node with --roster asks all sites for their totals instead, and each
     has to approve. --question, --out and --tsv are for such a node.
     """
-    from p2pfl.cli.asking import is_roster_node
     from p2pfl.cli.device_stats import comparison, comparison_lines, has_task
     from p2pfl.cli.resolve import as_path, state_dir_of
+    from p2pfl.products.cli.asking import is_roster_node
 
     if which is None and keys["cert"] is None and keys["state_dir"] is not None:
         which = as_path(keys["state_dir"])
@@ -117,7 +117,7 @@ def stats(
             "--task, --steps, --model and --allow-code need the name or state directory of a node "
             "of this device that trains a task, and none of the options for tables"
         )
-    from p2pfl.cli.stats_text import report_lines
+    from p2pfl.products.cli.stats_text import report_lines
 
     if state_dir is not None and is_roster and mistakes is None:
         _summed(state_dir, columns, number, answers.Output(out, as_tsv, as_json, overwrite))
@@ -155,7 +155,7 @@ def _summed(
     state_dir: Path, columns: Sequence[str], number: int | None, output: answers.Output
 ) -> None:
     """The statistics of all sites of a roster together."""
-    from p2pfl.cli.stats_text import bars
+    from p2pfl.products.cli.stats_text import bars
     from p2pfl.products.sums.rules.question import Question
     from p2pfl.products.tables.sums.statistics import Statistics
     from p2pfl.products.tables.sums.statistics_sheet import statistics_sheet

@@ -56,7 +56,7 @@ def questions(
     A question is answered once every site has approved it, and every site gets the result. Each
     site numbers the questions for itself.
     """
-    from p2pfl.cli import asking
+    from p2pfl.products.cli import asking
     from p2pfl.products.roster.questions_folder import Command
 
     if sum(number is not None for number in (approve, decline, show)) > 1:

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfl.cli import answers
 from p2pfl.cli.models import state_dir_argument
 from p2pfl.cli.new_files import check_new, overwrite_option, write_new
 from p2pfl.cli.options import FloatRange, UserPath, json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError
+from p2pfl.products.cli import answers
 from p2pfl.support import shell
 from p2pfl.support.text import json_text
 
@@ -95,7 +95,7 @@ def train(
 
 
 def _question(state_dir: Path, epsilon: float | None, steps: int | None) -> Question:
-    from p2pfl.cli.asking import privacy_of
+    from p2pfl.products.cli.asking import privacy_of
     from p2pfl.products.tables.sums.arguments import Train
     from p2pfl.products.tables.sums.training import EXACT_STEPS, PRIVATE_STEPS
 
