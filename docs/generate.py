@@ -21,6 +21,7 @@ from p2pfl.cli.help_sections import NODE_OPTIONS
 from p2pfl.config import OPTION_ALIASES, DeviceConfig, NodeConfig
 from p2pfl.config.auto import AUTO, WithAuto
 from p2pfl.config.device import TableConfig
+from p2pfl.config.sections import StopConfig, ThrottleConfig
 from p2pfl.scenario import spec
 from p2pfl.scenario.spec import FAULTS
 
@@ -33,6 +34,9 @@ These are the keys of `p2pfl node --config FILE.toml`. `--set gossip.codec=int8`
 command line. Options win over `--set`, which wins over the file. A name that ends in `_s` is in
 seconds. The node adapts a value that is `"auto"`, and keeps one that you give.
 
+Many keys are also options: `state_dir` is `--state-dir`, and `rate_bytes_per_s` is `--rate`.
+[`p2pfl node --help`](reference/cli.md) explains those that are only listed here.
+
 ```toml
 task = "digits"
 swarm = "kitchen"
@@ -41,10 +45,6 @@ peers = ["192.168.1.5:4000"]
 [gossip]
 codec = "int8"
 ```
-"""
-
-OPTIONS = """Most of these keys are also options, with dashes for underscores.
-[`p2pfl node --help`](reference/cli.md) explains them.
 """
 
 TRAIN = " [The update rule](optimizer.md) says when each of its stages is on."
@@ -88,7 +88,7 @@ WITH_A_SECTION = {NodeConfig, spec.Expect, *(model for _, model, _ in TABLES)}
 DEFAULTS_AT_START = {"name": "the host name"}
 """Of keys whose default in the model is replaced when a node starts."""
 
-AS_OPTIONS = DeviceConfig, TableConfig
+AS_OPTIONS = DeviceConfig, StopConfig, TableConfig, ThrottleConfig
 """Nearly all their keys are options, so the page leaves the descriptions of those to the help."""
 
 WORDS = {
@@ -146,11 +146,11 @@ def rows(model: type[BaseModel]) -> list[str]:
         lines.append(f"| `{name}` | {default} | {what} |")
     if not options:
         return lines
-    listed = [OPTIONS, "| purpose | keys (default) |", "|---|---|"]
+    listed = ["| section of `--help` | keys (default) |", "|---|---|"]
     for purpose, keys in options.items():
         named = (with_default(key, model.model_fields[key]) for key in keys)
         listed.append(f"| {purpose.lower()} | {', '.join(named)} |")
-    return [*listed, "", "The rest have no option:", "", *lines]
+    return [*listed, "", *lines] if lines[2:] else listed
 
 
 def options_of(model: type[BaseModel]) -> dict[str, list[str]]:

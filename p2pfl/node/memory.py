@@ -4,6 +4,7 @@ Most of it appears only once the node mixes, so a trial alone proves nothing. No
 - large models that are written once, where they live in files (`Scratch`): the evaluated, shown,
   shared, best and sealed ones, a seal's candidates, and the target of a rollback;
 - a model that is downloaded to catch up, or read from the disk, for a moment;
+- in a run by epochs, the copy for steps that begin at the common model;
 - the copies of an accelerator's moments that checkpoints need;
 - what the node cannot know: the activations of a batch, what a loader's workers allocate, a loader
   that is made after the start, and the moments of an optimizer that it was not given.

@@ -45,7 +45,7 @@ def test_each_key_is_explained_on_that_page_or_in_the_help_to_which_it_points() 
             if isinstance(field.default, BaseModel):
                 assert any(one.startswith(f"`[{key}]`") for one in sections), key
             elif not re.search(rf"^\| `{key}` .*{re.escape(field.description)}", section, re.M):
-                assert f"`{key}`" in section.partition("p2pfl node --help")[2], key
+                assert f"`{key}`" in section.partition("section of `--help`")[2], key
                 assert field.description[1:] in helped[key], key
 
 
