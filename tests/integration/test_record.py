@@ -16,6 +16,7 @@ from p2pfl.cli.record import record
 from p2pfl.core.events import Cycle, Exchanged, Started
 from p2pfl.scenario.engine.churn import step_times
 from p2pfl.scenario.load import load
+from p2pfl.scenario.record.estimation import TOGETHER_S
 from p2pfl.storage.identity import JOURNAL
 from p2pfl.storage.journal import read
 from tests.integration.nodes import Nodes, mixed, until_all
@@ -61,7 +62,13 @@ async def test_a_recorded_scenario_matches_the_real_run(nodes: Nodes, tmp_path: 
     assert scenario.nodes == 3
     assert scenario.task.name == "digits-numpy"
     assert written - zero - 0.01 < (scenario.duration.seconds or 0.0) <= time.time() - zero
-    death, birth = scenario.churn.events
+    # on a busy machine a node may come up late, and the scenario must say that too
+    began = [read(node.state_dir / JOURNAL, "started")[0]["wall"] - zero for node in three]
+    assert min(began) == 0
+    late = {f"n{n}": round(at, 3) for n, at in enumerate(began, start=1) if at >= TOGETHER_S}
+    *joins, death, birth = scenario.churn.events
+    assert sorted((e.start, e.at) for e in joins) == [((name,), at) for name, at in late.items()]
+    assert list(scenario.churn.absent or ()) == list(late)
     assert (death.kill, birth.start) == (("n2",), ("n2",))
     assert running_at - zero < death.at <= killed - zero
     assert birth.at > killed + AWAY_S - zero
