@@ -13,10 +13,14 @@ exclude_docs: |
 nav:
   - Home: index.md
   - Start:
-      - Installation: install.md
-      - From one machine to three devices: three-devices.md
-      - Your first task file: first-task.md
-      - A node in an async application: service.md
+      - 1. Installation: install.md
+      - 2. Nodes on a LAN: first-task.md
+      - 3. Your training loop in gossip: training-loop.md
+      - 4. Your script on three devices, by epochs: three-devices.md
+      - 5. A node in an async application: service.md
+      - 6. Which model you get: results.md
+      - 7. Scenario scripts: scripts.md
+      - 8. Tests with churn: testing.md
   - Concepts:
       - How a node works: node.md
       - Churn: churn.md
@@ -24,10 +28,8 @@ nav:
       - Glossary: glossary.md
   - Train:
       - Task files: models.md
-      - Your training loop: training-loop.md
       - A run by epochs: epochs.md
       - Decide together: together.md
-      - Which model you get, and how a run ends: results.md
   - Operate:
       - Operate a swarm: operate.md
       - Deployment: deployment.md
@@ -35,10 +37,8 @@ nav:
       - Watch a run: monitoring.md
       - Troubleshooting: troubleshooting.md
       - Upgrading: upgrading.md
-  - Simulate and test:
-      - Tests with churn: testing.md
+  - Simulate:
       - Scenarios and the simulator: scenarios.md
-      - Scenario scripts, sweeps and replays: scripts.md
       - Rehearse your own script: programs.md
   - Protect:
       - Keys: keys.md

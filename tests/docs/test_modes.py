@@ -11,7 +11,6 @@ import p2pfl
 from p2pfl.core.results import seal
 from p2pfl.errors import P2pflError
 from p2pfl.lan.credentials.invitation import STUDY_BYTES_MAX
-from p2pfl.lockstep.rules.notes import MEMBERS_MAX
 from p2pfl.products.join_page.choices import _why_not_here
 from p2pfl.products.study import parse_study
 from p2pfl.products.sums.rules import question
@@ -29,13 +28,12 @@ from tests.products.tables.made_up import patients, write
 from tests.products.tables.test_nodes import train
 
 PAGE = (ROOT / "docs/modes.md").read_text(encoding="utf-8")
-TABLES, TASK, SUMS, GOSSIP, LOCKSTEP, EPOCHS = range(6)
+TABLES, TASK, SUMS, GOSSIP, EPOCHS = range(5)
 CASES = {
     "a run by epochs": [EPOCHS],
     "gossip": [GOSSIP],
-    "lockstep": [LOCKSTEP],
     "secure sums": [SUMS],
-    "a loop or a trainer": [GOSSIP, LOCKSTEP, EPOCHS],
+    "a loop or a trainer": [GOSSIP, EPOCHS],
     "a task file": [TASK],
     "tables, images or texts": [TABLES, SUMS],
 }
@@ -85,8 +83,6 @@ def train_an_epoch(name, model, optimizer, **options):
 
 
 def join_a_loop(column, folder, **options):
-    if column == LOCKSTEP:
-        options |= {"members": 2, "steps": 10}
     options |= LOOPBACK | {"state_dir": folder / "loop"}
     attempt = train_an_epoch if column == EPOCHS else p2pfl.join
     return error_of(attempt, options.pop("swarm", "modes"), *torch_model(), **options)
@@ -103,7 +99,7 @@ def in_a_study(column, folder):
 
 
 def in_a_browser(column, folder):
-    if column in (GOSSIP, LOCKSTEP, EPOCHS):  # the page joins nothing but studies
+    if column in (GOSSIP, EPOCHS):  # the page joins nothing but studies
         return in_a_study(column, folder)
     images = {} if column == TASK else {"columns": [{"name": "scan", "kind": "image"}]}
     return _why_not_here(parse_study(text_of(**STUDIES[column] | images)))
@@ -134,8 +130,8 @@ def with_privacy(column, folder):
     if column == EPOCHS:
         data = np.zeros((500, 2), np.float32), np.arange(500) % 2
         return join_a_loop(column, folder, privacy=privacy, data=data)
-    refused = [join_a_loop(column, folder, privacy=privacy)]  # as a trainer's callback joins
-    return refused if column == LOCKSTEP else [*refused, join_arrays(folder, privacy=privacy)]
+    refused = join_a_loop(column, folder, privacy=privacy)  # as a trainer's callback joins
+    return [refused, join_arrays(folder, privacy=privacy)]
 
 
 def in_robust_mode(column, folder):
@@ -157,12 +153,6 @@ def state_of(column, folder):
         asyncio.run(run_a_task(state))
     elif column == EPOCHS:
         train_an_epoch("modes", *torch_model(), state_dir=state, **LOOPBACK)
-    elif column == LOCKSTEP:
-        model, optimizer = torch_model()
-        options = LOOPBACK | {"state_dir": state, "members": 1, "steps": 1}
-        with p2pfl.join("modes", model, optimizer, **options) as swarm:
-            optimizer.step()
-            swarm.step()
     else:
         with p2pfl.join("modes", {"w": np.zeros(3)}, state_dir=state, **LOOPBACK) as swarm:
             swarm.mix({"w": np.ones(3)}, steps=1)
@@ -199,11 +189,7 @@ ATTEMPTS = {
     "differential privacy": (with_privacy, "privacy|epsilon"),
     "robust mode": (
         in_robust_mode,
-        "no robust mode|used: in robust mode|'fault_model' does nothing",
-    ),
-    "JAX or Keras": (
-        lambda _, folder: join_arrays(folder, members=2, steps=10),
-        "with arrays, use swarm.epochs",
+        "used: in robust mode|'fault_model' does nothing",
     ),
     "one model at all sites, and a report": (
         lambda column, folder: refusal("report", state_of(column, folder)),
@@ -233,5 +219,4 @@ def test_every_attempt_has_its_row():
 def test_the_limits_on_sites_are_those_of_the_code():
     assert f"| at most {seal.SITES_MAX};" in PAGE
     assert f"| {question.SITES_MIN} to {question.SITES_MAX} |" in PAGE
-    assert f"| 1 to {MEMBERS_MAX} |" in PAGE
     assert f"| {STUDY_BYTES_MAX:,} bytes |" in PAGE
