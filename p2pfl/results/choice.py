@@ -3,6 +3,10 @@
 Each member scores both on its present test rows, and states the difference with its standard error.
 Pooled by rows, `best` must lead by two standard errors in the user's figure, and by one in the
 accuracy if that has a say. It is then served until either lead is gone. In any doubt, `mean` is.
+
+There is doubt while the test rows have under ten blocks in all, while a member has yet to score
+`best`, and when a member has training data for which no test rows stand. So a fall is served until
+it is measured, and what a newcomer adds counts only if test rows show it.
 """
 
 from __future__ import annotations

@@ -95,6 +95,10 @@ class LiveSwarm:
     async def start(self, name: str, **options: Any) -> RunningNode:
         """Start a new node, or one that is down, which then resumes from its checkpoint.
 
+        A new node gets the whole dataset, unless it is given its own `task`, or a `shard` such as
+        "1/4", which a swarm with a `partition` requires. Every node gets all rows of a table, so to
+        give each its own file, begin with `nodes=0`, and start each with its `task`.
+
         Args:
             options: those of `start_node`, in place of the swarm's; they hold for later starts too.
         """

@@ -22,7 +22,6 @@ PARSED: Mapping[str, str] = {
     r"p2pfl (node .*(--no-data|invitation\.txt)|doctor --join|invite --swarm clinics)": "needs a "
     "public host; tests/integration/test_sites.py",
     r"p2pfl join ": "needs a host and three sites; tests/integration/test_study.py",
-    r"p2pfl node readings\.csv": "needs the reader's own table; the tutorial runs the like",
     r"p2pfl stats --swarm heart": "needs four hospitals; see tests/products/tables/analytics",
     r"p2pfl (backbones|node scans/)": "needs a model hub; tests/extended/test_backbones.py",
     r"p2pfl samples .* --images": "needs the extra `media`; tests/products/cli/test_samples.py",
