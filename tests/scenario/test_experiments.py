@@ -10,7 +10,6 @@ import networkx as nx
 import numpy as np
 import pytest
 
-import p2pfl
 from p2pfl import __version__
 from p2pfl.core.exchange import weighting
 from p2pfl.errors import CodeError, ConfigError
@@ -176,58 +175,23 @@ def test_a_sweep_gets_the_rule_keeps_its_curves_and_notices_other_inputs(monkeyp
     assert "no record" in reasons()[0]
 
 
-@pytest.mark.parametrize(
-    ("over", "finished", "repeated"),
-    [
-        ("topology=ring,random-2", 2, 0),
-        ("topology=ring,random-2", 1, 1),
-        ("topology=ring,random-3", 2, 2),
-        ("topology=edges:n1--n2", 1, 1),
-        ("task.partition=dirichlet:0.1:min=9", 1, 1),
-        ("churn={mode='trace',trace='up.csv'}", 1, 1),
-        ("measure.alone=true", 1, 1),
-    ],
-)
-def test_runs_of_0_5_are_kept_unless_corrected_or_compared_with_new_ones(over, finished, repeated):
+@pytest.mark.parametrize("version", ["0.5.0", "0.18.0"])
+@pytest.mark.parametrize(("finished", "repeated"), [(2, 0), (1, 1)])
+def test_old_runs_are_kept_unless_compared_with_new_ones(version, finished, repeated):
     Path("old.toml").write_text("nodes = 2\ntask = 'digits-numpy'\nduration.seconds = 1")
-    Path("up.csv").write_text("node,at,up\n1,0.5,1")
-    runs = plan_sweep("old.toml", [over]).runs
-    done = {run.id: {"versions": {"p2pfl": "0.5.0"}} for run in runs[:finished]}
+    runs = plan_sweep("old.toml", ["topology=ring,random-2"]).runs
+    done = {run.id: {"versions": {"p2pfl": version}} for run in runs[:finished]}
     assert len(outdated(Path("out"), runs, done)) == repeated
-    for minor in range(6, int(p2pfl.__version__.split(".")[1])):
-        done = {name: {"versions": {"p2pfl": f"0.{minor}.0"}} for name in done}
-        assert len(outdated(Path("out"), runs, done)) == (finished if finished < len(runs) else 0)
 
 
 @pytest.mark.parametrize(
-    ("version", "expected"),
-    [
-        ("0.5.0", ["own models"]),
-        ("0.6.0", ["the mean"]),
-        ("0.16.0", ["0.16.0 follow that release's rules"]),
-        (__version__, []),
-    ],
+    ("version", "expected"), [("0.16.0", ["0.16.0 follow that release's rules"]), (__version__, [])]
 )
 def test_kept_runs_of_an_earlier_release_say_what_they_scored(version, expected):
     sweep = plan_sweep("apart.py", [])
     summary = {"versions": {"p2pfl": version}, "figures": {}, "wall_s": 1, "ok": True}
     (row,) = sweep_table.rows(sweep, {run.id: summary for run in sweep.runs})
     assert all(words in note for words, note in zip(expected, row.notes, strict=True))
-
-
-@pytest.mark.parametrize(
-    ("changes", "words"),
-    [
-        (["churn.mode=on-off", "measure.fedavg=true"], "absent nodes train in FedAvg"),
-        (["task.partition=owners"], "named nodes in order"),
-    ],
-)
-def test_runs_of_0_15_are_repeated_if_their_result_was_corrected(tmp_path, changes, words):
-    (tmp_path / "it.toml").write_text("nodes = 2\ntask = 'digits-numpy'\nduration.seconds = 1")
-    run, *_ = plan_sweep(str(tmp_path / "it.toml"), changes).runs
-    old = {"versions": {"p2pfl": "0.15.0"}, "figures": {}, "labels": {"n1": "Rome"}}
-    assert words in outdated(tmp_path, [run], {run.id: old})[run.id]
-    assert not outdated(tmp_path, [run], {run.id: old | {"figures": {"offline_share": None}}})
 
 
 @pytest.mark.slow

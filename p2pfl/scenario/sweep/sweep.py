@@ -10,8 +10,8 @@
 
 A run that has a summary is skipped, so a sweep can be resumed or extended with more seeds. Its ID
 includes a digest of its scenario and files (`sweep_ids.py`), so a result is never reused for other
-settings. It is kept across upgrades, but not once its inputs have changed or its result has been
-corrected. Another release's summary then stays beside the new one, as `summary-VERSION.json`.
+settings. It is kept across upgrades, but not once its inputs have changed, or beside new runs that
+it does not compare with. Another release's summary then stays, as `summary-VERSION.json`.
 
 `workers.py` executes the runs, `sweep_table.py` aggregates their results.
 """
@@ -38,7 +38,7 @@ from p2pfl.errors import CodeError, ConfigError
 from p2pfl.node import check_config
 from p2pfl.scenario.engine.caveats import caveats
 from p2pfl.scenario.engine.churn import initially_absent, scenario_step_times
-from p2pfl.scenario.load import common_config, load, topology_rule
+from p2pfl.scenario.load import common_config, load
 from p2pfl.scenario.own_code import has_code, with_names_of
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.sweep.earlier_sweeps import INDEX_OF_0_1, defaults_of_0_1, has_same_files
@@ -340,49 +340,17 @@ def outdated(path: Path, runs: Sequence[Run], done: Mapping[str, Summary]) -> di
 
     finished = (run for run in runs if run.id in done)
     reasons = {run.id: why(run.cell.scenario, done[run.id].get("inputs")) for run in finished}
-    for run in runs:
-        if run.id in done and not reasons[run.id]:
-            reasons[run.id] = _correction_after_0_15(run.cell.scenario, done[run.id])
-    old = [run for run in runs if run.id in done and is_before((0, 19), done[run.id])]
-    for run in old:
-        if is_before((0, 6), done[run.id]):
-            reasons[run.id] = reasons[run.id] or _correction(run.cell.scenario)
+    old = [run for run in runs if run.id in done and _is_before((0, 19), done[run.id])]
     if len(old) < len(runs) or any(reasons.values()):
         for run in old:
             reasons[run.id] = reasons[run.id] or "runs before 0.19 do not compare with new ones"
     return {name: reason for name, reason in reasons.items() if reason}
 
 
-def is_before(release: tuple[int, int], summary: Summary) -> bool:
+def _is_before(release: tuple[int, int], summary: Summary) -> bool:
     """Whether a run was computed before this release; False if it names no version."""
     found = re.match(r"(\d{1,9})\.(\d{1,9})\.", version_of(summary))
     return found is not None and (int(found[1]), int(found[2])) < release
-
-
-def _correction(scenario: Scenario) -> str:
-    """Name a setting of the scenario that releases before 0.6 got wrong; empty if it has none."""
-    rule = topology_rule(scenario)
-    uses = {
-        "listed links": rule.links,
-        rule.text: common_config(scenario).gossip != scenario.node.gossip,
-        "churn.trace": scenario.churn.trace,
-        "a partition's :min=": ":min=" in scenario.task.partition,
-        "measure.alone": scenario.measure.alone,
-    }
-    return next((f"0.6 has corrected runs with {what}" for what, used in uses.items() if used), "")
-
-
-def _correction_after_0_15(scenario: Scenario, summary: Summary) -> str:
-    """Say what a run of 0.15 or earlier got wrong; empty if nothing, or if it is of a later one."""
-    if "offline_share" in summary.get("figures", ()):  # it came with the corrections
-        return ""
-    task, churn = scenario.task, scenario.churn
-    if scenario.measure.fedavg and (churn.mode != "none" or churn.events):
-        return "runs up to 0.15 let absent nodes train in FedAvg"
-    has_named_data = task.partition == "owners" or task.split_by or task.tables
-    if has_named_data and "labels" in summary:
-        return "runs up to 0.15 dealt the data to named nodes in order"
-    return ""
 
 
 def version_of(summary: Summary) -> str:

@@ -36,7 +36,6 @@ from p2pfl.scenario.sweep.sweep import (
     Axis,
     Cell,
     Sweep,
-    is_before,
     version_of,
 )
 from p2pfl.scenario.sweep.workers import Summary
@@ -168,17 +167,7 @@ def rows(sweep: Sweep, done: Mapping[str, Summary], failed: Iterable[str] = ()) 
             for name, value in figures(summary).items():
                 measured.setdefault(name, []).append(value)
         said = _notes_of(summaries)
-        if any(is_before((0, 6), one) for one in summaries):
-            said.append(
-                "runs from before 0.6 score the nodes' own models and lack later corrections; a "
-                "new --out computes them anew"
-            )
-        elif any(is_before((0, 7), one) for one in summaries):
-            said.append(
-                "runs of 0.6 score the mean even where nodes have left, and have no curves or loss "
-                "of baselines; a new --out computes them anew"
-            )
-        elif others := sorted(set(map(version_of, summaries)) - {__version__}):
+        if others := sorted(set(map(version_of, summaries)) - {__version__}):
             said.append(
                 f"runs of p2pfl {printable(', '.join(others))} follow that release's rules; a new "
                 "--out computes them anew"
