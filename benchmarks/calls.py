@@ -42,7 +42,7 @@ from typing import Any, NamedTuple
 from _shared.commit import checked_out
 from _shared.report import finish, progress, table
 
-_LAST_RELEASE = "8d5f6b92"
+_LAST_RELEASE = "93568789"
 _LARGE_TASK = """
 from p2pfl.learning.datasets import digits
 from p2pfl.learning.numpy_learner import MLP

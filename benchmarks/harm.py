@@ -7,7 +7,7 @@
     python benchmarks/harm.py --mode long --batchnorm      against train.freeze_batchnorm = false
     python benchmarks/harm.py --mode absence        a member departs, is starved or stalls
     python benchmarks/harm.py --mode absence --faults starved stalls
-    python benchmarks/harm.py --mode lines          thin and fast lines, against release 0.18
+    python benchmarks/harm.py --mode lines          thin and fast lines, against release 0.19
     python benchmarks/harm.py --mode lines --only 3 17 --without plain epochs
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
     python benchmarks/harm.py --commit main
@@ -85,8 +85,8 @@ TASK_FILES |= {"lines": draw_line}
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 GAINS |= {"gain over plain": "beside plain", "own gain": "own accuracy"}
 LEARNT = 60
-RELEASE = "8d5f6b92"
-"""The commit of 0.18."""
+RELEASE = "93568789"
+"""The commit of 0.19."""
 
 
 def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures:
@@ -241,7 +241,7 @@ def parse() -> argparse.Namespace:
     add("--first", type=int, default=1000, help="the number of the first script")
     add("--count", type=int, default=60, help="so many scripts that pooled training learns")
     add("--only", nargs="+", type=int, metavar="NUMBER", help="in place of --first and --count")
-    add("--against", metavar="COMMIT", help="of --mode lines; by default release 0.18")
+    add("--against", metavar="COMMIT", help="of --mode lines; by default release 0.19")
     add("--without", nargs="+", choices=["plain", "epochs"], default=[], help="of --mode lines")
     add("--optimizers", nargs="+", choices=OPTIMIZERS, help="of --mode long; others are skipped")
     add("--faults", nargs="+", choices=FAULTS, help="of --mode absence; by default each in turn")

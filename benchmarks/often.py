@@ -41,7 +41,7 @@ from _shared.report import progress, table
 from _shared.results import Results, resumable
 from matplotlib.figure import Figure
 
-RELEASE = "8d5f6b92"
+RELEASE = "93568789"
 RUNNERS = "gossip", "release", "epochs", "fedavg", "simulator", "pooled"
 
 

@@ -2,7 +2,7 @@
 
     python benchmarks/peers.py                                  seven cases, a minute for each race
     python benchmarks/peers.py --runners flower --together 3    Flower's races, to be kept
-    python benchmarks/peers.py convnet-100 churn --against 8d5f6b92 --seeds 1 2
+    python benchmarks/peers.py convnet-100 churn --against 93568789 --seeds 1 2
     python benchmarks/peers.py convnet-20 --runners flower hivemind --rounds 4 8 --rates 0.002
     python benchmarks/peers.py distilgpt2 --runners alone flower gossip
     python benchmarks/peers.py --tune                           Flower's settings; needs no Flower

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 from tests.compat.surface import documented_names, problem, python_line, python_lines
 
 HERE = Path(__file__).parent
-SURFACE = HERE / "0.18/surface.txt"
+SURFACE = HERE / "0.19/surface.txt"
 
 
 # the libraries of the integrations take many seconds to import

@@ -272,7 +272,7 @@ async def serve(options: argparse.Namespace, stack: AsyncExitStack) -> int:
         sock.listen()
     if options.serve:
         fields = {"node": options.node, "swarm": options.swarm, "layout": options.layout}
-        fields["version"] = "0.18.0"
+        fields["version"] = "0.19.0"
 
         async def status(_: web.Request) -> web.Response:
             return web.json_response(fields)

@@ -160,7 +160,7 @@ class StatusOnly(FakeService):
     """A node, as far as the doctor sees one."""
 
     def status(self) -> dict[str, Any]:
-        return {"node": "ab" * 16, "swarm": "shop", "version": "0.18.0"}
+        return {"node": "ab" * 16, "swarm": "shop", "version": "0.19.0"}
 
 
 DAY_S = 86_400.0

@@ -47,11 +47,11 @@ async def test_replies_of_a_later_release_do_not_suspend_a_peer(swarm, fault_mod
     assert not ours.trust.is_blocked(peer.id)
 
 
-OF_0_17 = 0x7D4_8055
+OF_0_18 = 0x2FD4_8055
 """The capabilities of a node of that release in plain gossip."""
 
 
-@pytest.mark.parametrize("capabilities", [0, OF_0_17])
+@pytest.mark.parametrize("capabilities", [0, OF_0_18])
 @virtual
 async def test_an_outdated_node_is_left_out_and_named_once(swarm, caplog, capabilities):
     points = targets(3)
@@ -62,7 +62,7 @@ async def test_an_outdated_node_is_left_out_and_named_once(swarm, caplog, capabi
     for node in (first, second):
         assert node.state.x == pytest.approx(points[:2].mean(axis=0), abs=1e-3)
         assert old.id not in node.members.alive()
-    text = "it runs an older p2pfl, and must be upgraded to 0.18 or later"
+    text = "it runs an older p2pfl, and must be upgraded to 0.19 or later"
     assert [one.text for one in first.incompatible.others.values()] == [text]
     assert caplog.text.count(f"is left out: {text}") == 2
 
@@ -73,7 +73,7 @@ async def test_an_outdated_node_without_a_status_that_calls_by_address_gets_no_w
     ours = swarm.start_averaging("a1", points[0], discovery=ManualDiscovery())
     given = ManualDiscovery(PeerAnnouncement((ours.transport.address,)))
     caller = swarm.start_averaging("b2", points[1], discovery=given, status={"enabled": False})
-    caller.rpc.announced = OF_0_17
+    caller.rpc.announced = OF_0_18
     await asyncio.sleep(10)
     assert caller.id in ours.incompatible.outdated
     assert not (caller.state.mixes or ours.state.mixes)
@@ -82,7 +82,7 @@ async def test_an_outdated_node_without_a_status_that_calls_by_address_gets_no_w
 @virtual
 async def test_an_upgraded_node_is_taken_in(swarm):
     ours, other = swarm.start_all_averaging(targets(2))
-    upgraded, other.rpc.announced = other.rpc.announced, OF_0_17
+    upgraded, other.rpc.announced = other.rpc.announced, OF_0_18
     await asyncio.sleep(5)
     other.rpc.announced = upgraded
     await asyncio.sleep(60)
@@ -91,8 +91,8 @@ async def test_an_upgraded_node_is_taken_in(swarm):
 
 
 def test_only_versions_before_the_oldest_are_outdated():
-    assert all(map(is_outdated_version, ["0.17.0", "0.2.0", "", None, 18]))
-    assert not any(map(is_outdated_version, ["0.18.0", "0.100.1", "1.0.0rc1"]))
+    assert all(map(is_outdated_version, ["0.18.0", "0.2.0", "", None, 18]))
+    assert not any(map(is_outdated_version, ["0.19.0", "0.100.1", "1.0.0rc1"]))
 
 
 def test_no_bit_means_something_else_than_in_the_last_release():

@@ -41,7 +41,7 @@ class Capability(IntFlag):
     MASS_BY_ROWS = 1 << 7
     """Asks that masses be the rows, and not their root."""
     DIRECTORY = 1 << 23
-    """Reads the extension `directory` of a probe. Release 0.18 refuses a packet without this."""
+    """Reads the extension `directory` of a probe. Nodes refuse a command without this."""
     RETIREMENTS = 1 << 24
     """Reads the extension `retired`; announced in gossip, but not in a study or robust mode."""
     ORIGINS = 1 << 25

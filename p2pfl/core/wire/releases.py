@@ -9,18 +9,18 @@ import re
 
 from p2pfl.core.wire.capabilities import ALL, Capability
 
-OLDEST = "0.18"
+OLDEST = "0.19"
 """The oldest release that mixes with this one."""
 MUST_UPGRADE = f"must be upgraded to {OLDEST} or later"
 OUTDATED = f"it runs an older p2pfl, and {MUST_UPGRADE}"
 """Says of a node why it is left out."""
 
-_OF_EVERY_NODE = Capability.EXPERIMENTS.value
+_OF_EVERY_NODE = (Capability.EXPERIMENTS | Capability.SOURCES).value
 
 
 def is_outdated(capabilities: int) -> bool:
     """Whether a packet with these capabilities is from a release before `OLDEST`."""
-    return not capabilities & _OF_EVERY_NODE and capabilities != ALL
+    return capabilities & _OF_EVERY_NODE != _OF_EVERY_NODE and capabilities != ALL
 
 
 def is_outdated_version(version: object) -> bool:

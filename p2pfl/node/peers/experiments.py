@@ -112,7 +112,6 @@ class _Peer:
     age: int = 0
     sources: bytes = b""
     is_command: bool = False
-    reads_sources: bool = False
     reads_present: bool = False
     has_data: bool = True
     is_in_run: bool = False
@@ -181,8 +180,7 @@ class Experiments:
                 return {}
         found = {_EXTENSION: pack_experiment(own, self.state.age)}
         is_known = isinstance(body, Exchange | Flow) and theirs and own.has_met(theirs)
-        is_due = known.reads_sources and (not is_known or self.differs(peer))
-        if is_due and (data := pack_sources(own)):
+        if (not is_known or self.differs(peer)) and (data := pack_sources(own)):
             found[_SOURCES_EXTENSION] = data
         has_settled = steps_of(self.state.age) > SETTLING_STEPS
         if known.reads_present and has_settled and (theirs is None or self._is_disputed(known)):
@@ -196,7 +194,6 @@ class Experiments:
             peer = _Peer(packet.incarnation, printable(packet.name))
             put_bounded(self._peers, packet.sender, peer, self.limit, self.table.kept)
         peer.is_command = not packet.capabilities & Capability.EXPERIMENTS.value
-        peer.reads_sources = bool(packet.capabilities & Capability.SOURCES.value)
         peer.reads_present = bool(packet.capabilities & Capability.PRESENT_MARK.value)
         data = packet.extensions.get(_EXTENSION)
         if data is None and peer.experiment is None and not (self.own.keys or self.own.loaded):

@@ -11,7 +11,6 @@ import pytest
 
 from p2pfl.core.codecs import LOW_RANK, NEAR
 from p2pfl.core.events import Cycle, Exchanged
-from p2pfl.core.wire.capabilities import Capability
 from p2pfl.learning.no_data import NoData, opaque_layout
 from p2pfl.node.gossip_bridge import GossipBridge
 from p2pfl.node.status import describe
@@ -116,13 +115,10 @@ async def test_settings_that_rule_out_low_rank_keep_the_usual_exchanges_and_cycl
     assert periods_s(swarm).min() > 0.099
 
 
-@pytest.mark.parametrize("peer", ["of 0.18", "robust"])
 @virtual(**THIN)
-async def test_a_neighbour_that_does_not_announce_low_rank_rules_it_out(swarm, peer):
+async def test_a_neighbour_that_does_not_announce_low_rank_rules_it_out(swarm):
     anna, boris = two(swarm)
-    chloe = start(swarm, "c3", fault_model="byzantine" if peer == "robust" else "crash")
-    if peer == "of 0.18":
-        chloe.rpc.announced &= ~Capability.LOW_RANK.value
+    chloe = start(swarm, "c3", fault_model="byzantine")
     await asyncio.sleep(6)
     assert anna.transport.codecs(boris.id)
     assert anna.transport.codecs(chloe.id)

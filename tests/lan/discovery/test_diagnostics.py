@@ -62,7 +62,7 @@ async def answering(handler: Handler) -> AsyncIterator[str]:
 
 async def is_node(_: web.Request) -> web.StreamResponse:
     return web.json_response(
-        {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "0.18.0"}
+        {"node": NODE, "swarm": "kitchen", "layout": LAYOUT, "version": "0.19.0"}
     )
 
 
@@ -315,7 +315,7 @@ async def test_names_are_resolved_by_the_system_whatever_aiohttp_prefers(monkeyp
     assert reply.outcome == "node"
 
 
-@pytest.mark.parametrize("stated", [{"version": "0.17.0"}, {}])
+@pytest.mark.parametrize("stated", [{"version": "0.18.0"}, {}])
 async def test_a_node_of_an_outdated_release_must_be_upgraded(stated):
     async def is_outdated(_):
         return web.json_response({"node": NODE, "name": "pi", **stated})

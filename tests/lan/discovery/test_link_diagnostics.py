@@ -92,7 +92,7 @@ async def test_a_status_of_which_large_packets_arrive_is_slow_and_not_silent():
 async def test_a_given_peer_that_misses_the_first_request_is_asked_again(monkeypatch):
     monkeypatch.setattr(site_diagnostics, "_FAR_S", 0.2)
     monkeypatch.setattr(link_diagnostics, "PATIENT_S", 60.0)
-    body = '{"name": "hub", "node": "abc", "version": "0.18.0"}'
+    body = '{"name": "hub", "node": "abc", "version": "0.19.0"}'
     async with serving(lambda before: response(body, len(body)) if before else b"") as address:
         checks = await site_diagnostics.peer_checks([address], None, has_members=False)
     (finding,) = _findings(checks)

@@ -48,7 +48,7 @@ async def test_a_host_that_cannot_be_reached_is_wrong_and_names_both_ends():
 @pytest.mark.parametrize(("login", "verdict"), [("a:secret@", "ok"), ("a:secret2@", "wrong")])
 async def test_the_way_through_the_proxy_is_tried(login, verdict, monkeypatch):
     boris = service_of(member("boris"))
-    boris.status = lambda: {"node": BORIS, "name": "hub", "version": "0.18.0"}
+    boris.status = lambda: {"node": BORIS, "name": "hub", "version": "0.19.0"}
     async with (
         keyed(member("boris"), boris) as hub,
         ConnectProxy({"hub.test:443": hub.address}, "a:secret").serving() as proxy,
