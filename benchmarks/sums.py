@@ -16,6 +16,7 @@ takes the same steps, and adds the noise once. Needs pandas, scikit-learn and st
 from __future__ import annotations
 
 import argparse
+import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,13 +25,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 from _shared import table_cases as cases
+from _shared.commit import ROOT
 from _shared.report import finish, progress, table
 
 from p2pfl.config import TableConfig
 from p2pfl.learning import datasets
 from p2pfl.learning.partition import parse_partition, shards
 from p2pfl.products.roster.questions_folder import summed_model
-from p2pfl.products.sums.rules import in_memory
 from p2pfl.products.sums.rules.question import Result, Roster
 from p2pfl.products.tables.model import scores
 from p2pfl.products.tables.model.predictor import predictor_of
@@ -42,6 +43,9 @@ from p2pfl.products.tables.sums.fit import Fit
 from p2pfl.products.tables.sums.planner import plan
 from p2pfl.products.tables.sums.private_descent import Noise, descend_privately
 from p2pfl.products.tables.sums.training import EXACT_STEPS, PRIVATE_STEPS, examples_of, network_of
+
+sys.path.append(str(ROOT))
+from tests.products.sums import in_memory
 
 Rows = list[dict[str, Any]]
 

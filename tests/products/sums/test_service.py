@@ -14,11 +14,11 @@ from p2pfl.core.replication.documents import LIFETIME_S
 from p2pfl.core.wire.introduction import NO_MODEL
 from p2pfl.errors import SumError
 from p2pfl.learning.no_data import NoData, opaque_layout
-from p2pfl.products.sums.rules import in_memory
 from p2pfl.products.sums.rules.archive import Archive
 from p2pfl.products.sums.rules.question import Roster
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.world import World
+from tests.products.sums import in_memory
 from tests.products.sums.rules.sites import MEAN, plan_of, spread
 from tests.products.sums.simulated import QuestionFiles, start_site
 

@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from p2pfl.errors import ConfigError, SumError
-from p2pfl.products.sums.rules import in_memory
 from p2pfl.products.sums.rules.protocol import LIMIT, UNIT, Party, decode, encode, public_key
 from p2pfl.products.sums.rules.question import SUMS_MAX, VALUES_MAX, Noised, Roster
 from p2pfl.products.sums.rules.session import Session
+from tests.products.sums import in_memory
 
 SIZE = 4096
 ZEROS = np.zeros(SIZE)

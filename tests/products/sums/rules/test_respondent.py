@@ -13,13 +13,14 @@ from hypothesis import strategies as st
 from p2pfl.config import PrivacyConfig
 from p2pfl.core.privacy.budget import Budget
 from p2pfl.errors import SumError
-from p2pfl.products.sums.rules import in_memory, messages
+from p2pfl.products.sums.rules import messages
 from p2pfl.products.sums.rules.accounts import Accounts
 from p2pfl.products.sums.rules.archive import Archive
 from p2pfl.products.sums.rules.messages import NOTICE, OPEN_MAX, Answer, Notice, Stance
 from p2pfl.products.sums.rules.question import VALUES_MAX, Plan, Question, Result, Roster
 from p2pfl.products.sums.rules.respondent import PATIENCE_S
 from p2pfl.products.sums.rules.wording import standing
+from tests.products.sums import in_memory
 from tests.products.sums.rules.sites import MEAN, NAMES, Sites, plan_of, spread
 from tests.products.sums.simulated import QuestionFiles
 

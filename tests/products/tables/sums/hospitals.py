@@ -4,11 +4,11 @@ import numpy as np
 
 from p2pfl.config import TableConfig
 from p2pfl.errors import SumError
-from p2pfl.products.sums.rules import in_memory
 from p2pfl.products.sums.rules.question import Roster
 from p2pfl.products.tables.model.site import Site
 from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.sums.planner import plan
+from tests.products.sums import in_memory
 
 ILL = {"kind": "category", "name": "state", "classes": ["well", "ill"]}
 COST = {"kind": "number", "name": "cost", "range": [0, 20_000]}

@@ -5,7 +5,6 @@ import numpy as np
 import pytest
 
 from p2pfl.core.privacy.privacy import epsilon
-from p2pfl.products.sums.rules import in_memory
 from p2pfl.products.sums.rules.question import Noised
 from p2pfl.products.tables.model.learner import CLASS_PRIOR
 from p2pfl.products.tables.model.scores import evaluate
@@ -14,6 +13,7 @@ from p2pfl.products.tables.sums.planner import plan
 from p2pfl.products.tables.sums.scoring import noised_score
 from p2pfl.products.tables.sums.trained import Training
 from p2pfl.products.tables.sums.training import examples_of, network_of
+from tests.products.sums import in_memory
 from tests.products.tables.sums.hospitals import (
     COST,
     ILL,
