@@ -213,11 +213,11 @@ def _contributors(provenance: Provenance) -> str:
     return text
 
 
-def describe_model(found: CheckpointFile, *, has_score: bool = True) -> str:
+def describe_model(found: CheckpointFile) -> str:
     """Say which model was chosen, how good it is, and who trained it."""
     from p2pfl.storage.checkpoint_file import CHOSEN_AS
 
-    return describe_provenance(found.about[CHOSEN_AS], found.saved.provenance, has_score=has_score)
+    return describe_provenance(found.about[CHOSEN_AS], found.saved.provenance)
 
 
 def describe_provenance(name: str, provenance: Provenance, *, has_score: bool = True) -> str:

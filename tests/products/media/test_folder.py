@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.products.media import file_beside, has_images, scan_folder, unused_notices
+from p2pfl.products.media import file_beside, folder_stamp, has_images, scan_folder, unused_notices
 
 posix = pytest.mark.skipif(
     sys.platform != "linux", reason="needs links, pipes and any byte in names"
@@ -122,13 +122,13 @@ def test_a_class_that_cannot_be_read_is_an_error(tmp_path, monkeypatch):
 
 
 def test_the_stamp_follows_the_images_and_nothing_else(tmp_path):
-    stamps = [scan_folder(tree(tmp_path, "a/1.png")).stamp]
-    assert scan_folder(tree(tmp_path, "a/log.txt")).stamp == stamps[0]
-    stamps.append(scan_folder(tree(tmp_path, "a/2.png")).stamp)
+    stamps = [folder_stamp(tree(tmp_path, "a/1.png"))]
+    assert folder_stamp(tree(tmp_path, "a/log.txt")) == stamps[0]
+    stamps.append(folder_stamp(tree(tmp_path, "a/2.png")))
     (tmp_path / "a/2.png").write_bytes(b"longer")
-    stamps.append(scan_folder(tmp_path).stamp)
+    stamps.append(folder_stamp(tmp_path))
     (tmp_path / "a").rename(tmp_path / "b")
-    assert len({*stamps, scan_folder(tmp_path).stamp}) == 4
+    assert len({*stamps, folder_stamp(tmp_path)}) == 4
 
 
 def test_a_cell_names_a_file_within_the_tables_folder(tmp_path):

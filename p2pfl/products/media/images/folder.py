@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import os
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -62,14 +62,12 @@ class Scan:
     Attributes:
         files: its images or its texts, by name.
         others: the names of its other files.
-        stamp: changes when one of `files` is added, removed, moved or written.
         layout: how the files were placed, and whether that is in doubt.
         kind: what they are.
     """
 
     files: tuple[ImageFile, ...]
     others: tuple[str, ...]
-    stamp: str
     layout: Layout = field(default_factory=Layout)
     kind: Kind = "image"
 
@@ -113,12 +111,18 @@ def scan_folder(folder: Path, hints: Hints = _NO_HINTS, kind: Kind | None = None
         ImageFile(folder.joinpath(*parts), _name(parts), *place)
         for parts, place in zip(found, places, strict=True)
     )
-    return Scan(files, tuple(map(_name, others)), _stamp(folder, found), layout, kind)
+    return Scan(files, tuple(map(_name, others)), layout, kind)
 
 
 def folder_stamp(folder: Path) -> str:
-    """The `Scan.stamp` of a folder, without the work of placing its files; raises as that does."""
-    return _stamp(folder, _listing(folder, None)[1])
+    """Changes when an image or text is added, removed, moved or written; raises as a scan does."""
+    digest = hashlib.sha256()
+    for parts in _listing(folder, None)[1]:
+        digest.update(_name(parts).encode())
+        with suppress(OSError):
+            status = folder.joinpath(*parts).stat()
+            digest.update(f"\0{status.st_size} {status.st_mtime_ns}\0".encode())
+    return digest.hexdigest()[:32]
 
 
 def images_below(folder: Path) -> Iterator[Path]:
@@ -204,13 +208,3 @@ def _name(parts: _Parts) -> str:
     """Bytes that are no UTF-8 are written as escapes, so that two such names stay two."""
     name = os.fsencode("/".join(parts)).decode(errors="backslashreplace")
     return printable(nfc(name))
-
-
-def _stamp(folder: Path, files: Sequence[_Parts]) -> str:
-    digest = hashlib.sha256()
-    for parts in files:
-        digest.update(_name(parts).encode())
-        with suppress(OSError):
-            status = folder.joinpath(*parts).stat()
-            digest.update(f"\0{status.st_size} {status.st_mtime_ns}\0".encode())
-    return digest.hexdigest()[:32]
