@@ -12,6 +12,7 @@ it is measured, and what a newcomer adds counts only if test rows show it.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Collection
 from enum import Enum, auto
 from typing import Any, NamedTuple
@@ -132,4 +133,4 @@ def _pooled(leads: list[tuple[int, float | None, float | None]]) -> float:
     if not known:
         return math.inf
     gains, errors = zip(*known, strict=True)
-    return float(sum(gains)) / (math.hypot(*errors) or math.ulp(0.0))
+    return float(sum(gains)) / (math.hypot(*errors) or sys.float_info.min)
