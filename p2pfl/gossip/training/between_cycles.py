@@ -37,6 +37,9 @@ _BRIEF_S = 0.5
 OWN_EVERY = 5
 """Nothing is decided by the own model's score, so only one evaluation in so many includes it."""
 GUEST_SHARE = 0.1
+_SPARING = 5
+"""Scores change ever more slowly. So a costly evaluation waits for up to a fifth of the run so far,
+and takes a fifth of that share in the end."""
 _POLL_S = 0.1
 
 
@@ -48,10 +51,11 @@ class Periodic:
         self.affordable_at = -math.inf
         self._pause = CostPause(1 / GUEST_SHARE - 1)
 
-    def record(self, began: float, now: float) -> None:
-        """Record a run."""
+    def record(self, began: float, now: float, age_s: float = 0.0) -> None:
+        """Record a run; the training that it judges has lasted for `age_s`."""
         self.affordable_at = now + self._pause.record(now - began)
-        self.due = max(now + self._every_s, self.affordable_at)
+        later_s = min(_SPARING * (self.affordable_at - now), age_s / _SPARING)
+        self.due = max(now + max(self._every_s, later_s), self.affordable_at)
 
 
 @dataclass(kw_only=True)
@@ -93,7 +97,7 @@ class BetweenCycles:
         is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - self._began))
         if is_last or now >= self._scoring.due or (is_first and is_affordable):
             await self._evaluate(is_last=is_last)
-            self._scoring.record(now, self.clock())
+            self._scoring.record(now, self.clock(), now - self._began)
         elif is_first and now - self._began > _LATE_S:
             self._announce_evaluation(expected_s, now - self._began)
 

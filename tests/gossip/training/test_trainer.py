@@ -27,11 +27,14 @@ def learner(target=1.0, **attributes):
 
 
 @virtual
-async def test_a_long_evaluation_takes_a_tenth_of_the_time_from_the_start(swarm):
+async def test_a_long_evaluation_takes_a_tenth_of_the_time_at_first_and_a_fiftieth_in_the_end(
+    swarm,
+):
     swarm.start("a1", learner(evaluation_steps=1), step_s=3.0)
-    await asyncio.sleep(320)
+    await asyncio.sleep(1200)
     ends = [event.at for event in swarm.memories["a1"].of(Evaluated)]
-    assert len(ends) >= 9
+    assert ends[4] < 160
+    assert ends[-1] - ends[-2] == pytest.approx(3.0 / 0.02, rel=0.1)
     assert all(3.0 * count <= 0.1 * at for count, at in enumerate(ends, 1))
 
 
