@@ -22,7 +22,7 @@ from p2pfl.core.results.node_state import KnownMember
 from p2pfl.core.update.rest import QUIET_S
 from p2pfl.core.wire import Value
 from p2pfl.core.wire.capabilities import COMMON_END
-from p2pfl.gossip.rules.exchange.outvoting import SLOWER_MAX, TOO_LITTLE, Outvoting
+from p2pfl.gossip.rules.exchange.outvoting import SLOWER_MAX, TOO_LITTLE, Outvoting, are_alike
 from p2pfl.node import weighting
 
 if TYPE_CHECKING:
@@ -149,13 +149,9 @@ class Speeds:
                 is_new = before.get(member) != self._loss_counts[member]
                 if is_new and isinstance(loss, float) and math.isfinite(loss):
                     outvoting.on_loss(member, loss)
-        classes = node.mode.absences
-        outvoting.update(
-            speeds,
-            {} if are_even else weighting.intended(node),
-            classes.stated_rows if classes else lambda _: None,
-            node.clock(),
-        )
+        rows = classes.stated_rows if (classes := node.mode.absences) else lambda _: None
+        outvoting.update(speeds, {} if are_even else weighting.intended(node), rows, node.clock())
+        node.pace.are_alike = are_alike([node.id, *node.peers.trainers()], rows)
 
     def _stated(self, member: str) -> Mapping[str, Value]:
         """Return the status that a member has gossiped; what it withholds decides nothing."""

@@ -1,22 +1,50 @@
 """The CPU time that gossip takes besides the steps, as a simulated node is charged for it.
 
-A node's `Pace` times only some of that work (`gossip/rules/links/costs.py`), and gets the same part
+The costs are those of real nodes in a closed swarm; `benchmarks/engines.py costs` sets them beside
+what this machine measures. A node's `Pace` times only some of that work, and gets the same part
 here. The learner loses all of it, as on a device with one core: the next steps begin later.
-Messages are not delayed.
+Messages are not delayed. A real learner goes on while its node exchanges, so these charges do not
+rank two paces as real processes do.
 
 Runs by epochs and lockstep are not charged.
 """
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from p2pfl.config import NodeConfig
-from p2pfl.core.codecs import Encoded
+from p2pfl.core.codecs import LOW_RANK, LOW_RANK_FLOW, NEAR, TERNARY, Encoded
 from p2pfl.core.durations import Stopwatch
 from p2pfl.gossip.rules.links.budget import RANK
-from p2pfl.gossip.rules.links.costs import ANSWER_S, CODECS, FLOW, REQUEST_S, UPDATE, Cost
 from p2pfl.gossip.rules.low_rank.shapes import rank_in
 from p2pfl.node import Node
 from p2pfl.node.gossip_mode import GossipMode
+
+
+class Cost(NamedTuple):
+    """CPU seconds: a fixed part, one for each value of a payload, and one for each weight."""
+
+    fixed_s: float = 0.0
+    value_s: float = 0.0
+    weight_s: float = 0.0
+
+
+UPDATE = Cost(0.3e-3, weight_s=4.4e-9)
+REQUEST_S, ANSWER_S = 4.3e-3, 0.7e-3
+CODECS = {
+    "float32": Cost(value_s=14.5e-9),
+    "float16": Cost(value_s=65e-9),
+    "int8": Cost(value_s=13e-9),
+    NEAR: Cost(1e-3, value_s=36e-9),
+    TERNARY: Cost(1e-3, value_s=36e-9),
+    LOW_RANK: Cost(1.3e-3, weight_s=8e-9),
+    LOW_RANK_FLOW: Cost(1e-3, weight_s=5.5e-9),
+}
+"""What one end of an exchange adds to those, by the codec that it sends. A codec whose flow moves
+the whole model, whatever its payload, has a `weight_s`; those of low rank are for rank 12."""
+FLOW = Cost(0.27e-3, value_s=1.2e-9)
+"""For taking a flow into a learner with cues."""
 
 _HAND_OVER = Cost(0.75e-3, weight_s=1.8e-9)
 """Only a loop times this; to a task it seems a part of its steps."""

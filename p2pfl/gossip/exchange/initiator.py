@@ -31,7 +31,7 @@ from p2pfl.core.codecs.codecs import relative_error
 from p2pfl.core.events import Outcome
 from p2pfl.core.exchange.masses import unpack_ratio
 from p2pfl.core.exchange.mixing import Mixing, MixResult
-from p2pfl.core.links.links import Basis, ExchangeChoice
+from p2pfl.core.links.links import ExchangeChoice
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import chunks
@@ -183,7 +183,7 @@ class Initiator:
             tries -= outcome is not Attempt.UNREACHABLE
             wanted -= outcome is Attempt.MIXED
             if outcome and is_auto:
-                if (choice and choice.basis is not Basis.STEPS) or not self.pace.affords_another():
+                if choice or not self.pace.affords_another():
                     return
                 if lineage == self.state.lineage and self._has_no_news(peer):
                     equal.add(peer)
@@ -263,8 +263,8 @@ class Initiator:
             return None
         if peers.lacking((peer, *self.neighbours()), Capability.LOW_RANK):
             return None
-        budget.measured_s = None if self.state.arrays is HOST else self.pace.cost_s
-        return self.state.link_policy.budgeted(peer, budget, self.pace.least_cycle_s)
+        budget.has_whole = self.state.arrays is HOST
+        return self.state.link_policy.budgeted(peer, budget, self.pace)
 
     def _on_choice(self, choice: ExchangeChoice | None) -> None:
         """Let the cycle and the directions follow the budget's choice, or the lack of one."""
@@ -298,8 +298,8 @@ class Initiator:
         return outcome
 
     def _may_carry_more(self, peer: str, choice: ExchangeChoice) -> bool:
-        policy, budget, least_s = self.state.link_policy, self._budget, self.pace.least_cycle_s
-        return budget is not None and policy.may_carry_more(peer, choice, budget, least_s)
+        policy, budget = self.state.link_policy, self._budget
+        return budget is not None and policy.may_carry_more(peer, choice, budget, self.pace)
 
     async def exchange(self, peer: str) -> Attempt:
         """Exchange with `peer`, a large model part after part; requires `can_initiate`."""

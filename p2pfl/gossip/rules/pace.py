@@ -1,13 +1,19 @@
-"""The pace of a node: one budget decides how long it trains, and how often it exchanges.
+"""The pace of a node: its measured costs decide how long it trains between two exchanges.
 
 A cycle's *cost* is the CPU time of all that is no step: handing the update over, adding it, and the
-exchanges, whoever began them. A node trains for so long that this is `SHARE` of the cycle. A peer's
-call may end a cycle from its middle on, so no node spends more than twice that share. Only robust
-mode may: attackers are never busy, so each honest refusal would give them more of the exchanges.
+exchanges, whoever began them. A longer cycle spreads that cost over more steps, but the models
+drift apart with each of them. The sum of both losses is least if the steps grow as the root of the
+cost, as in Young's interval between checkpoints (CACM 17(9), 1974):
 
-Where small exchanges let it meet peers more often, the links choose the cycle (`links/budget.py`).
+    K = BALANCED_STEPS * sqrt(cost / step)
 
-Keys of `[train]` and `[gossip]` that the user has set take precedence.
+Where that cost exceeds `SHARE` of the cycle, the node trains on until it does not, but only for a
+moment unless the members' data are known to be alike. A peer's call may end a cycle from its middle
+on, and a node refuses calls that would take over twice that share. Robust mode does not: attackers
+are never busy, so each honest refusal would give them more of the exchanges.
+
+`links/budget.py` chooses the exchange for such a cycle, and lengthens it for a slow line. Keys of
+`[train]` and `[gossip]` that the user has set take precedence.
 """
 
 from __future__ import annotations
@@ -23,7 +29,10 @@ from p2pfl.core.cycle.cues import Cues, LoopPlan
 from p2pfl.core.durations import Stopwatch
 from p2pfl.core.limits import StepController
 
+BALANCED_STEPS = 6
+"""K where a cycle costs as much as a step."""
 SHARE = 0.2
+_MOMENT_S = 0.1
 _LOOP_MIN_S = 0.04
 _REQUESTS_SHARE = 0.8
 _CALLABLE_FROM = 0.5
@@ -56,18 +65,19 @@ class Pace:
     Args:
         cues: of the learner, if it has some.
         is_loop: whether that is a loop of the user's, which cannot be made to wait.
-        is_large: whether passes over its model are most of a cycle's cost. Only then does a task
-            take more steps for that cost. A small model soon has steps enough, and loses accuracy
-            by longer cycles where members have different classes.
+        by_epochs: whether a run by epochs takes the cycles. Its updates have a pace of their own,
+            so here only `SHARE` counts.
         cpu_clock: seconds for which the node's thread has computed.
 
     Attributes:
         work: runs while the node adds an update or exchanges.
         step_s: the mean of the latest cycle. A loop's is the least of its latest few, since its
             cycles also hold validations, checkpoints and a loader's start, which are no steps.
+        steps: about as many as are planned for the present cycle.
         line_s: the shortest cycle whose update the line carries.
         often_s: the cycle that the budget has chosen for small exchanges; else 0.
         floor_s: the shortest cycle without those.
+        are_alike: whether the members' data are known to be so alike that nobody drifts.
     """
 
     def __init__(
@@ -76,16 +86,16 @@ class Pace:
         cues: Cues | None = None,
         *,
         is_loop: bool = False,
-        is_large: bool = False,
+        by_epochs: bool = False,
         cpu_clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self.work = Stopwatch(cpu_clock)
-        self.step_s = self.line_s = self.often_s = 0.0
+        self.steps = self.step_s = self.line_s = self.often_s = 0.0
         train = config.train
         if train.steps_max == 1:  # a target cannot change such cycles, so no budget may count on it
             train = train.model_copy(update={"cycle_target_s": "auto"})
         self._train = train
-        self._cues, self._is_large = cues, is_large
+        self._cues, self._by_epochs, self.are_alike = cues, by_epochs, False
         # without cues, nothing but its count of steps would end a cycle
         self._is_loop = is_loop = is_loop and cues is not None
         is_auto = train.is_auto("cycle_target_s")
@@ -120,13 +130,14 @@ class Pace:
             if has_free_steps:  # as many steps a second
                 steps_max = max(round(steps_max * self._least_s / self.floor_s), 1)
         if train.is_auto("cycle_target_s"):
-            training_s = max(training_s, cost_s / SHARE - cost_s)
-            if has_free_steps and self._is_large:  # or a fast device would wait for the processor
-                longer = cost_s / SHARE / max(self.floor_s, self._usual_s)
+            training_s = max(training_s, self._training_s)
+            if has_free_steps and (self.are_alike or self._by_epochs):  # else the device waits
+                longer = self._training_s / max(self.floor_s, self._usual_s)
                 steps_max = max(steps_max, round(self._steps_max * longer))
             idle_s = min(cost_s / _IDLE_SHARE, _IDLE_MAX_S)
             by_line_s, alone_s = min(self.line_s, idle_s), max(idle_s, _IDLE_MIN_S)
         steps_s = min(max(training_s, self.step_s), steps_max * self.step_s)
+        self.steps = steps_s / self.step_s if self.step_s else 1.0
         self._began, self._planned_s = now, max(steps_s + cost_s, self._least_s)
         training_s = max(training_s, by_line_s) * (_AFTER_CALL if was_called else 1)
         if not self._is_loop:
@@ -164,6 +175,20 @@ class Pace:
         return median_low(self._costs)
 
     @property
+    def _training_s(self) -> float:
+        """What the measured costs ask for."""
+        by_share_s = self.cost_s / SHARE - self.cost_s
+        if self._by_epochs:
+            return by_share_s
+        balanced_s = BALANCED_STEPS * math.sqrt(self.cost_s * self.step_s)
+        return max(balanced_s, by_share_s if self.are_alike else min(by_share_s, _MOMENT_S))
+
+    @property
+    def affordable_s(self) -> float:
+        """The shortest cycle that its cost allows; 0 if the user has set the cycle."""
+        return self._training_s + self.cost_s if self._train.is_auto("cycle_target_s") else 0.0
+
+    @property
     def least_cycle_s(self) -> float:
         """The shortest cycle that the budget may choose; one that the user has set stays."""
         if self._is_free:
@@ -182,16 +207,19 @@ class Pace:
 
     # --- the node's own exchanges -----------------------------------------------------------------
 
-    def take_turn(self, now: float, *, was_called: bool) -> bool:
-        """Whether exchanges follow the cycle that has just ended.
+    def has_turn(self, now: float, *, was_called: bool) -> bool:
+        """Whether exchanges follow the cycle whose steps have just ended.
 
         A call stands in for them, but not for good: two nodes that are always called by others
         would never meet.
         """
-        if was_called and now < self._exchanged_at + self._planned_s:
-            return False
-        self._exchanged_at = now
-        return True
+        return not was_called or now >= self._exchanged_at + self._planned_s
+
+    def take_turn(self, now: float, *, was_called: bool) -> bool:
+        """As `has_turn`, when the exchanges would begin."""
+        if has_turn := self.has_turn(now, was_called=was_called):
+            self._exchanged_at = now
+        return has_turn
 
     def affords_another(self) -> bool:
         """Whether a further exchange fits into a cycle that the budget need not lengthen."""

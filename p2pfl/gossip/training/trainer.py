@@ -312,7 +312,11 @@ class Trainer:
             with self.pace.work:  # it copies the mean
                 await self.before_update()
         learning_rate = rule.factors.rate * update.learning_rate
-        adding = state.apply(delta, update.steps, learning_rate, lineage, rule.factors.share)
+        is_called = self.calls.cues is not None and self.calls.cues.is_called
+        is_sent = self.pace.has_turn(self.clock(), was_called=is_called)
+        adding = state.apply(
+            delta, update.steps, learning_rate, lineage, rule.factors.share, is_sent=is_sent
+        )
         with self.pace.work:  # the learner or a caller may be waiting, so others get few turns
             await drive(islice(adding, 0, None, _CHUNKS_PER_TURN))
         if state.may_use_device:

@@ -1,18 +1,19 @@
-"""One budget decides the length of a cycle and its exchanges, unless the user has."""
+"""Measured costs decide the length of a cycle and its exchanges, unless the user has."""
 
 import pytest
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.cycle.cues import Cues
-from p2pfl.gossip.rules.pace import SHARE, Pace
+from p2pfl.gossip.rules.pace import BALANCED_STEPS, SHARE, Pace
 
 STEP_S = 0.01
 
 
-def paced(costs_s, *, is_loop=False, is_large=False, **train):
+def paced(costs_s, *, is_loop=False, are_alike=False, by_epochs=False, **train):
     """The pace and cues after cycles of these costs, which node and learner share."""
     cues = Cues(4, lambda: 0.0)
-    pace = Pace(NodeConfig(train=train), cues, is_loop=is_loop, is_large=is_large)
+    pace = Pace(NodeConfig(train=train), cues, is_loop=is_loop, by_epochs=by_epochs)
+    pace.are_alike = are_alike
     for cost_s in costs_s:
         pace.work.seconds += cost_s / 2
         cues.work.seconds += cost_s / 2
@@ -30,11 +31,33 @@ def steps(costs_s, **train):
     return paced(costs_s, **train)[0].begin_cycle(0)
 
 
-@pytest.mark.parametrize("cost_s", [0.2, 3.0])
-def test_tasks_and_loops_train_until_the_cost_is_its_share_of_the_cycle(cost_s):
+def trainings_s(cost_s, **options):
+    """Of a loop and of a task."""
     costs_s = [cost_s] * 5
-    for training_s in (plan(costs_s).training_s, STEP_S * steps(costs_s, steps_max=10**6)):
+    return plan(costs_s, **options).training_s, STEP_S * steps(costs_s, steps_max=10**6, **options)
+
+
+@pytest.mark.parametrize("cost_in_steps", [4, 25, 400])
+def test_the_steps_of_tasks_and_loops_grow_as_the_root_of_the_cost(cost_in_steps):
+    for training_s in trainings_s(cost_in_steps * STEP_S):
+        assert training_s / STEP_S == pytest.approx(BALANCED_STEPS * cost_in_steps**0.5)
+
+
+@pytest.mark.parametrize("cost_s", [0.2, 3.0])
+def test_with_like_data_they_train_until_the_cost_is_its_share_of_the_cycle(cost_s):
+    for training_s in trainings_s(cost_s, are_alike=True):
         assert cost_s / (cost_s + training_s) == pytest.approx(SHARE, rel=0.02)
+
+
+def test_slow_steps_are_not_each_followed_by_a_costly_exchange_except_in_a_run_by_epochs():
+    def steps_of(**options):
+        pace = Pace(NodeConfig(), **options)
+        for _ in range(5):
+            pace.work.seconds += 0.25
+            pace.end_cycle(1, 1.0)
+        return pace.begin_cycle(0)
+
+    assert (steps_of(), steps_of(by_epochs=True)) == (3, 1)
 
 
 def test_keys_that_are_set_take_precedence():
@@ -45,10 +68,10 @@ def test_keys_that_are_set_take_precedence():
     assert steps(costly, steps_max=7) == steps(costly, steps_max=7, is_loop=True) == 7
 
 
-def test_a_task_takes_more_than_twenty_steps_only_where_a_large_model_lengthens_the_cycle():
-    assert steps([0.0] * 5, is_large=True, cycle_target_s=9) == 20
-    assert steps([0.02] * 5, is_large=True) == 10
-    assert steps([3.0] * 5, is_large=True) == 1200
+def test_a_task_takes_more_than_twenty_steps_only_where_like_data_allow_a_costly_cycle():
+    assert steps([0.0] * 5, are_alike=True, cycle_target_s=9) == 20
+    assert steps([0.02] * 5, are_alike=True) == 10
+    assert steps([3.0] * 5, are_alike=True) == steps([3.0] * 5, by_epochs=True) == 1200
     assert steps([3.0] * 5) == 20 < steps([3.0] * 5, is_loop=True)
 
 
@@ -76,7 +99,7 @@ def test_a_node_that_is_always_called_still_takes_turns_of_its_own():
 @pytest.mark.parametrize("answer_s", [0.005, 0.05, 0.5])
 def test_a_node_that_many_call_spends_at_most_twice_the_share(answer_s):
     """A peer asks after every step, and ends the cycle if it may."""
-    pace, _ = paced([0.0], is_loop=True)
+    pace, _ = paced([0.0], is_loop=True, are_alike=True)
     now, marks = 0.0, []
     for _ in range(30):
         pace.begin_cycle(now, was_called=True)

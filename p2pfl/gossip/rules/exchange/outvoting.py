@@ -133,6 +133,13 @@ class Outvoting:
         return fmean(own) - usual - 2 * error > bound
 
 
+def are_alike(members: Collection[str], rows: ClassRows) -> bool:
+    """Whether all these members state their classes, and have about the first one's mix of them."""
+    stated = [own for one in members if (own := rows(one)) is not None]
+    is_whole = len(stated) == len(members) and len({own.size for own in stated}) == 1
+    return is_whole and all(_distance(own, stated[0]) <= _ALIKE for own in stated)
+
+
 def _neglected_classes(
     rows: Mapping[str, NDArray[np.float64]], shares: Mapping[str, float], paces: Mapping[str, float]
 ) -> NDArray[np.bool_]:

@@ -283,6 +283,8 @@ class Replica:
         lineage: int,
         share: float = 1.0,
         cycle_steps: int | None = None,
+        *,
+        is_sent: bool = True,
     ) -> Iterator[None]:
         """Add a training update: x += delta, u += K, h += K.
 
@@ -293,8 +295,9 @@ class Replica:
             lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
             share: by which `delta` has been scaled.
             cycle_steps: of the whole cycle, if the update is only a part of it.
+            is_sent: whether the node begins an exchange after it, and so needs its directions.
         """
-        adding = self._apply(delta, steps, learning_rate, lineage, share, cycle_steps)
+        adding = self._apply(delta, steps, learning_rate, lineage, share, cycle_steps, is_sent)
         return self.weights.arrays.stepwise(adding)
 
     def _apply(
@@ -305,8 +308,9 @@ class Replica:
         lineage: int,
         share: float,
         cycle_steps: int | None,
+        is_sent: bool,
     ) -> Generator[None]:
-        if self.directions is not None and lineage == self.lineage:
+        if is_sent and self.directions is not None and lineage == self.lineage:
             directions = self.directions.for_next_update()
             yield from directions.follow(delta)
             self.directions = directions

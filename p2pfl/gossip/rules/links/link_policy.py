@@ -19,6 +19,7 @@ from p2pfl.core.parameters import LARGE_VALUES
 from p2pfl.core.parameters.parts import units_in
 from p2pfl.gossip.rules.links.budget import ExchangeBudget
 from p2pfl.gossip.rules.links.repeats import Repeats
+from p2pfl.gossip.rules.pace import Pace
 
 LARGE_BYTES = 1 << 15
 
@@ -147,7 +148,7 @@ class LinkPolicy:
             return ExchangeChoice(standalone(codec), 1.0, basis)
         return ExchangeChoice(codec, min(share, self._config.part), basis)
 
-    def budgeted(self, peer: str, budget: ExchangeBudget, least_s: float) -> ExchangeChoice | None:
+    def budgeted(self, peer: str, budget: ExchangeBudget, pace: Pace) -> ExchangeChoice | None:
         """Return the budget's choice for an exchange that begins; None leaves it to `commit`."""
         if self.needs_whole(peer):
             return None
@@ -158,7 +159,7 @@ class LinkPolicy:
         else:
             rate = min(rate, self._latest_rate)
         allowed = link.rate_limit / 2  # the node answers about as many exchanges as it begins
-        choice = budget.choose(min(rate, allowed), link.latency_s, least_s)
+        choice = budget.choose(min(rate, allowed), link.latency_s, pace)
         if choice.basis is Basis.LINK_RATE and allowed <= rate:
             choice = choice._replace(basis=Basis.RATE_LIMIT)
         link.choice = choice
@@ -179,13 +180,13 @@ class LinkPolicy:
         )
 
     def may_carry_more(
-        self, peer: str, choice: ExchangeChoice, budget: ExchangeBudget, least_s: float
+        self, peer: str, choice: ExchangeChoice, budget: ExchangeBudget, pace: Pace
     ) -> bool:
         """Whether a higher rate would change the budget's choice, and the link may have one."""
         link = self._times.of(peer)
         if link.is_measured or choice.basis is Basis.RATE_LIMIT:
             return False
-        ideal = budget.choose(link.rate_limit / 2, link.latency_s, least_s)
+        ideal = budget.choose(link.rate_limit / 2, link.latency_s, pace)
         is_ideal = (ideal.codec, ideal.rank) == (choice.codec, choice.rank)
         return choice.basis is Basis.LINK_RATE or not is_ideal
 

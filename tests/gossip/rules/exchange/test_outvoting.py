@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfl.gossip.rules.exchange.outvoting import Outvoting
+from p2pfl.gossip.rules.exchange.outvoting import Outvoting, are_alike
 
 SPEEDS = {"fast": 30.0, "slow": 1.0}
 
@@ -18,6 +18,15 @@ def test_class_counts_decide_at_once():
     assert outvoted(SPEEDS, {"fast": [96, 0], "slow": [0, 96]}) == {"slow"}
     assert not outvoted(SPEEDS, {"fast": [96, 48], "slow": [48, 48]})
     assert not outvoted({"fast": 3.0, "slow": 1.0}, {"fast": [96, 0], "slow": [0, 96]})
+
+
+@pytest.mark.parametrize(
+    ("theirs", "expected"),
+    [([48, 48], True), ([0, 96], False), ([96, 48, 0], False), (None, False)],
+)
+def test_data_are_known_to_be_alike_only_if_all_state_a_like_mix_of_classes(theirs, expected):
+    rows = {"own": np.array([96.0, 48.0]), "peer": theirs and np.array(theirs, float)}
+    assert are_alike(rows, rows.get) == expected
 
 
 def test_many_slow_members_do_not_hide_that_one_outvotes_them():
