@@ -38,12 +38,12 @@ def script(tmp_path, monkeypatch):
 
 
 def test_the_gossip_loop_learns_all_digits_once_a_second_device_has_come(swarm, script):
-    nodes = swarm(f"{script}:train", nodes=2, compute={"step_s": 0.002})
+    nodes = swarm(f"{script}:train", nodes=2, compute={"step_s": 0.001})
     nodes.kill("n2")
-    nodes.run(seconds=1.5)
+    nodes.run(seconds=0.6)
     assert 0.4 < nodes.accuracy < 0.5
     nodes.heal()
-    nodes.run(seconds=3)
+    nodes.run(seconds=1.2)
     assert nodes.trace.accuracy[-1].min() > 0.9
 
 
