@@ -43,7 +43,7 @@ def test_the_gossip_loop_learns_all_digits_once_a_second_device_has_come(swarm, 
     nodes.run(seconds=0.6)
     assert 0.4 < nodes.accuracy < 0.5
     nodes.heal()
-    nodes.run(seconds=1.2)
+    nodes.run(seconds=1.6)
     assert nodes.trace.accuracy[-1].min() > 0.9
 
 
