@@ -1,8 +1,8 @@
-"""Validators for the fields of untrusted messages.
+"""Validators for the fields of untrusted messages, as schemas of pydantic's core.
 
 A validator takes a field's name and its decoded msgpack value. It returns the converted value or
 raises a `WireError` with the abbreviated value and what was expected. `messages.py` attaches
-validators to fields with `Annotated`.
+validators to fields with `Annotated`. No value is coerced, except an integer to a float.
 """
 
 from __future__ import annotations
@@ -11,9 +11,12 @@ import re
 import reprlib
 from collections.abc import Callable
 from enum import StrEnum
-from functools import cache, lru_cache
+from functools import cache, cached_property, lru_cache, partial
 from ipaddress import AddressValueError, IPv4Address, IPv6Address
 from typing import Any, get_type_hints
+
+from pydantic_core import CoreSchema, SchemaValidator, ValidationError
+from pydantic_core import core_schema as core
 
 from p2pfl.core.codecs import CODECS
 from p2pfl.errors import WireError
@@ -40,76 +43,68 @@ def brief_repr(value: Any) -> str:
     return brief if len(brief) <= 60 else f"{brief[:57]}..."
 
 
-def count(name: str, value: Any) -> int:
-    """Accept a non-negative integer, but not a bool."""
-    if type(value) is not int or not 0 <= value <= _MAX_COUNT:
-        raise WireError(f"{name} is {brief_repr(value)}, expected an integer from 0 to 2^63 - 1")
-    return value
+class _Validator:
+    """A `Check` that becomes a part of those around it, so a message takes one call of pydantic."""
+
+    def __init__(self, *steps: CoreSchema) -> None:
+        self.schema = core.chain_schema(list(steps))
+
+    @cached_property
+    def _compiled(self) -> SchemaValidator:
+        return SchemaValidator(self.schema)
+
+    def __call__(self, name: str, value: Any) -> Any:
+        try:
+            return self._compiled.validate_python(value)
+        except ValidationError as error:
+            first = error.errors(include_url=False)[0]
+        path = ".".join([name, *(part for part in first["loc"] if isinstance(part, str))])
+        raise WireError(f"{path} is {brief_repr(first['input'])}, expected {first['msg']}")
 
 
-def flag(name: str, value: Any) -> bool:
-    """Accept true or false."""
-    if type(value) is not bool:
-        raise WireError(f"{name} is {brief_repr(value)}, expected true or false")
-    return value
+def _expect(wanted: str, *steps: CoreSchema) -> CoreSchema:
+    """Join steps, and let an error in any of them say what is `wanted`."""
+    schema = core.chain_schema(list(steps))
+    return core.custom_error_schema(schema, "wire", custom_error_message=wanted)
+
+
+def _then(convert: Callable[[Any], Any]) -> CoreSchema:
+    return core.no_info_plain_validator_function(convert)
+
+
+def _schema(check: Check, name: str = "item") -> CoreSchema:
+    """Return a check as a step; a plain function raises its own `WireError`, with this name."""
+    return check.schema if isinstance(check, _Validator) else _then(partial(check, name))
+
+
+def _float(least: float) -> CoreSchema:
+    return core.float_schema(ge=least, le=REAL_MAX, allow_inf_nan=False, strict=True)
+
+
+_COUNT = core.int_schema(ge=0, le=_MAX_COUNT, strict=True)
+
+count = _Validator(_expect("an integer from 0 to 2^63 - 1", _COUNT))
+"""Accepts a non-negative integer, but not a bool."""
+flag = _Validator(_expect("true or false", core.bool_schema(strict=True)))
+real = _Validator(_expect(f"a finite number from 0 to {REAL_MAX:g}", _float(0)))
+number = _Validator(_expect("a finite number", _float(-REAL_MAX)))
+"""As `real`, but it may be negative."""
 
 
 def count_to(power: int) -> Check:
     """Accept an integer from 0 to 2^`power`."""
-
-    def check(name: str, value: Any) -> int:
-        if count(name, value) > 2**power:
-            raise WireError(f"{name} is {brief_repr(value)}, expected at most 2^{power}")
-        return int(value)
-
-    return check
-
-
-def real(name: str, value: Any) -> float:
-    """Accept a number from 0 to `REAL_MAX`."""
-    if type(value) not in (int, float) or not 0 <= value <= REAL_MAX:
-        wanted = f"a finite number from 0 to {REAL_MAX:g}"
-        raise WireError(f"{name} is {brief_repr(value)}, expected {wanted}")
-    return float(value)
-
-
-def number(name: str, value: Any) -> float:
-    """Accept a number from -`REAL_MAX` to `REAL_MAX`."""
-    if type(value) not in (int, float) or not abs(value) <= REAL_MAX:
-        raise WireError(f"{name} is {brief_repr(value)}, expected a finite number")
-    return float(value)
+    return _Validator(count.schema, _expect(f"at most 2^{power}", core.int_schema(le=2**power)))
 
 
 def text(longest: int) -> Check:
     """Accept a string of at most `longest` characters."""
-
-    def check(name: str, value: Any) -> str:
-        if not isinstance(value, str) or len(value) > longest:
-            raise WireError(f"{name} is {brief_repr(value)}, expected at most {longest} characters")
-        return value
-
-    return check
+    short = core.str_schema(max_length=longest, strict=True)
+    return _Validator(_expect(f"at most {longest} characters", short))
 
 
 def label(longest: int) -> Check:
     """Accept display text; unprintable characters vary by Python version, so they are replaced."""
-    short = text(longest)
-
-    def check(name: str, value: Any) -> str:
-        return printable(short(name, value))
-
-    return check
-
-
-def address(name: str, value: Any) -> str:
-    """Accept a canonical `IP:port`; a name would cause a lookup, and other text would reach
-    logs.
-
-    An IPv6 zone (`%eth0`) is local to the sender and is removed.
-    """
-    if isinstance(value, str) and len(value) <= _ADDRESS_CHARS and (bare := _bare_address(value)):
-        return bare
-    raise WireError(f"{name} is {brief_repr(value)}, expected IP:port as in 10.0.0.5:4000")
+    return _Validator(_schema(text(longest)), _then(printable))
 
 
 @lru_cache(1024)
@@ -130,28 +125,30 @@ def _is_canonical(host: str) -> bool:
     return not ip.scope_id and ip.ipv4_mapped is None and f"[{ip}]" == host
 
 
+address = _Validator(
+    _expect(
+        "IP:port as in 10.0.0.5:4000",
+        _schema(text(_ADDRESS_CHARS)),
+        _then(_bare_address),
+        core.str_schema(min_length=1),
+    )
+)
+"""Accepts a canonical `IP:port`; a name would cause a lookup, and other text would reach logs.
+
+An IPv6 zone (`%eth0`) is local to the sender and is removed.
+"""
+
+
 def matches(pattern: str) -> Check:
     """Accept a string that fully matches `pattern`."""
-    compiled = re.compile(pattern)
-
-    def check(name: str, value: Any) -> str:
-        if not isinstance(value, str) or not compiled.fullmatch(value):
-            raise WireError(f"{name} is {brief_repr(value)}, expected {pattern}")
-        return value
-
-    return check
+    return _Validator(_expect(pattern, core.str_schema(pattern=f"^(?:{pattern})$", strict=True)))
 
 
 def one_of(kind: type[StrEnum]) -> Check:
     """Accept the value of a member of an enumeration."""
-    known = {member.value: member for member in kind}
-
-    def check(name: str, value: Any) -> Any:
-        if not isinstance(value, str) or value not in known:
-            raise WireError(f"{name} is {brief_repr(value)}, expected one of {', '.join(known)}")
-        return known[value]
-
-    return check
+    return _Validator(
+        _expect(f"one of {', '.join(kind)}", core.str_schema(strict=True), _then(kind))
+    )
 
 
 def codec_name(name: str, value: Any) -> str:
@@ -163,65 +160,33 @@ def codec_name(name: str, value: Any) -> str:
 
 def raw(*lengths: int) -> Check:
     """Accept bytes of one of the given lengths."""
-
-    def check(name: str, value: Any) -> bytes:
-        if type(value) is not bytes or len(value) not in lengths:
-            wanted = " or ".join(map(str, lengths))
-            raise WireError(f"{name} is {brief_repr(value)}, expected {wanted} bytes")
-        return value
-
-    return check
+    each = [core.bytes_schema(min_length=one, max_length=one, strict=True) for one in lengths]
+    return _Validator(
+        _expect(f"{' or '.join(map(str, lengths))} bytes", core.union_schema([*each]))
+    )
 
 
 def packed(longest: int) -> Check:
     """Accept at most `longest` opaque bytes."""
-
-    def check(name: str, value: Any) -> bytes:
-        if type(value) is not bytes or len(value) > longest:
-            raise WireError(f"{name} is {brief_repr(value)}, expected at most {longest} bytes")
-        return value
-
-    return check
+    short = core.bytes_schema(max_length=longest, strict=True)
+    return _Validator(_expect(f"at most {longest} bytes", short))
 
 
 def optional(inner: Check) -> Check:
     """Accept None or a value that `inner` accepts."""
-    return lambda name, value: None if value is None else inner(name, value)
+    return _Validator(core.nullable_schema(_schema(inner)))
 
 
 def many(inner: Check, most: int) -> Check:
     """Accept a list of at most `most` values that `inner` accepts, as a tuple."""
-
-    def check(name: str, value: Any) -> tuple[Any, ...]:
-        if not isinstance(value, list) or len(value) > most:
-            raise WireError(f"{name} is {brief_repr(value)}, expected a list of at most {most}")
-        return tuple(inner(name, item) for item in value)
-
-    return check
+    return _Validator(
+        _expect(f"a list of at most {most}", core.list_schema(max_length=most, strict=True)),
+        core.tuple_schema([_schema(inner)], variadic_item_index=0, fail_fast=True),
+    )
 
 
 ADDED = object()
 """Marks the last fields of a dataclass that earlier releases do not send; they need a default."""
-
-
-def record(
-    name: str, values: Any, checks: dict[str, Check], required: int | None = None
-) -> dict[str, Any]:
-    """Validate a list of positional fields and return them by name; further ones are ignored.
-
-    Args:
-        required: how many fields it must have; by default all.
-
-    Raises:
-        WireError: it is not a list of at least that length, or a field is invalid.
-    """
-    required = len(checks) if required is None else required
-    if not isinstance(values, list) or len(values) < required:
-        raise WireError(f"{name} is {brief_repr(values)}, expected {required} fields")
-    return {
-        field: check(f"{name}.{field}", value)
-        for (field, check), value in zip(checks.items(), values, strict=False)
-    }
 
 
 @cache  # evaluating annotations is slow, and builds the validators of all nested records
@@ -237,13 +202,21 @@ def checks_of(kind: type) -> dict[str, Check]:
     return {name: found[0] for name, found in _annotations_of(kind).items()}
 
 
-def required_of(kind: type) -> int:
-    """Return how many fields of a dataclass every release sends."""
-    return sum(ADDED not in found for found in _annotations_of(kind).values())
+def fields_of(kind: type) -> Check:
+    """Accept a list of the fields of dataclass `kind`, as a dict; further ones are ignored."""
+    checks = checks_of(kind)
+    required = sum(ADDED not in found for found in _annotations_of(kind).values())
+    named = {
+        name: core.typed_dict_field(_schema(one, name), required=False)
+        for name, one in checks.items()
+    }
+    return _Validator(
+        _expect(f"{required} fields", core.list_schema(min_length=required, strict=True)),
+        _then(lambda values: dict(zip(checks, values, strict=False))),
+        core.typed_dict_schema(named),
+    )
 
 
 def parsed(kind: type) -> Check:
     """Accept a list of the fields of dataclass `kind`, as an instance."""
-    checks = checks_of(kind)
-    required = required_of(kind)
-    return lambda name, value: kind(**record(name, value, checks, required))
+    return _Validator(_schema(fields_of(kind)), _then(lambda values: kind(**values)))

@@ -42,10 +42,9 @@ from p2pfl.core.wire.fields import (
     checks_of,
     codec_name,
     count,
+    fields_of,
     many,
     parsed,
-    record,
-    required_of,
 )
 from p2pfl.core.wire.messages import (
     BITMAP,
@@ -97,7 +96,7 @@ _MAX_LIST = 256
 field's validator reports the error."""
 
 
-_PACKET = checks_of(Packet)
+_PACKET = fields_of(Packet)
 _MAX_STATUSES = 9
 _STATUSES = many(parsed(NodeStatus), _MAX_STATUSES)
 _NOBODY = "00000000"
@@ -107,7 +106,7 @@ REQUESTS = tuple(kind.__name__.lower() for kind in get_args(Request))
 _KINDS: dict[str, type[Any]] = {
     kind.__name__.lower(): kind for kind in (*get_args(Request), *get_args(Reply))
 }
-_BODIES = {name: (kind, checks_of(kind), required_of(kind)) for name, kind in _KINDS.items()}
+_BODIES = {name: (kind, fields_of(kind)) for name, kind in _KINDS.items()}
 
 
 def _getter(names: Iterable[str]) -> Callable[[Any], tuple[Any, ...]]:
@@ -136,7 +135,7 @@ _FIELDS = {
         *_KINDS.values(),
     )
 }
-assert list(_PACKET)[-3:] == ["rumours", "digests", "revocations"]
+assert list(checks_of(Packet))[-3:] == ["rumours", "digests", "revocations"]
 _NAMES = {kind: name for name, kind in _KINDS.items()}
 _WithPayload = (
     Exchange
@@ -271,8 +270,8 @@ def decode_header(packed: bytes) -> Head:
     if not isinstance(kind, str) or kind not in _BODIES:
         failure = UnknownMessageError if isinstance(kind, str) else WireError
         raise failure(f"type is {brief_repr(kind)}, expected one of {', '.join(_BODIES)}")
-    cls, checks, required = _BODIES[kind]
-    values = record(kind, body, checks, required)
+    cls, check = _BODIES[kind]
+    values = check(kind, body)
     payload_bytes = 0
     if cls in _WITH_PAYLOAD:
         payload = _payload(kind, shape)
@@ -280,7 +279,7 @@ def decode_header(packed: bytes) -> Head:
         values["payload"] = payload
     elif shape is not None:
         raise WireError(f"{kind} has a payload, expected none")
-    envelope = record("packet", packet, _PACKET)
+    envelope = _PACKET("packet", packet)
     envelope["capabilities"] = 0
     if optional:
         statuses = _STATUSES("packet.statuses", optional[0])
