@@ -1,27 +1,43 @@
 """Chooses what an exchange carries, given the cycle that the pace asks for.
 
 Nodes with unlike data gain more from meeting often than from mixing exactly, but each step of a
-cycle drifts in further directions. So an exchange has the lowest rank that suffices for the cycle's
-steps, or else the whole model. It has less if the line cannot carry that within the cycle, and the
-cycle is lengthened only for the lowest rank.
+cycle drifts in further directions. So an exchange is the smallest that suffices for the cycle's
+steps: a low rank, the near codec, or the model as it is. It is smaller still if the line cannot
+carry that within the cycle, and the cycle is lengthened only for the lowest rank.
+
+For a model of one chunk, no low rank suffices. It would save no CPU time there, and cost two points
+(`board.py script-joined`).
 """
 
 from __future__ import annotations
 
+import math
+from typing import NamedTuple
+
 from p2pfl.config import NodeConfig
 from p2pfl.core.codecs import AUTO, LOW_RANK, NEAR, round_trip_nbytes
 from p2pfl.core.links.links import Basis, ExchangeChoice
-from p2pfl.core.parameters import Layout
+from p2pfl.core.parameters import CHUNK, Layout
 from p2pfl.gossip.rules.low_rank.shapes import Shapes, shapes_of
 from p2pfl.gossip.rules.pace import Pace, asked_exchanges
 
 RANK = 12
 """The least. Half of it loses long runs."""
 _HIGHER_RANKS = 24, 48
-_WHOLE = NEAR, "float32"
 _RANK_PER_STEP = 3
+_NEAR_STEPS = 16
+"""After more, the model as it is learns faster than in the near codec."""
 _HEADER_BYTES = 1000
 """Of a request and its reply, about."""
+
+
+class _Kind(NamedTuple):
+    """A kind of exchange, with the most steps for which it suffices; a whole model has no rank."""
+
+    codec: str
+    rank: int
+    nbytes: int
+    steps: float
 
 
 class ExchangeBudget:
@@ -36,8 +52,14 @@ class ExchangeBudget:
     def __init__(self, ranks: dict[int, Shapes], exchanges: int = 1) -> None:
         self.ranks, self.has_whole = ranks, True
         self._exchanges = exchanges
-        whole = [(codec, 0, round_trip_nbytes(codec, ranks[RANK].size)) for codec in _WHOLE]
-        self._kinds = [(LOW_RANK, rank, _mean_nbytes(one)) for rank, one in ranks.items()] + whole
+        size = ranks[RANK].size
+        self._kinds = [
+            _Kind(LOW_RANK, rank, _mean_nbytes(one), rank / _RANK_PER_STEP if size > CHUNK else 0)
+            for rank, one in ranks.items()
+        ] + [
+            _Kind(codec, 0, round_trip_nbytes(codec, size), steps)
+            for codec, steps in ((NEAR, _NEAR_STEPS), ("float32", math.inf))
+        ]
 
     def choose(self, rate: float, latency_s: float, pace: Pace) -> ExchangeChoice:
         """Return the exchange for a link, and the shortest cycle that carries it.
@@ -48,23 +70,22 @@ class ExchangeBudget:
         """
         if not rate:
             return ExchangeChoice(LOW_RANK, 1.0, Basis.LINK_RATE, pace.least_cycle_s, RANK)
-        kinds = [
-            (codec, rank, (nbytes + _HEADER_BYTES) * self._exchanges / rate)
-            for codec, rank, nbytes in self._kinds
-            if rank or self.has_whole
-        ]
+        line_s = {
+            kind: (kind.nbytes + _HEADER_BYTES) * self._exchanges / rate
+            for kind in self._kinds
+            if kind.rank or self.has_whole
+        }
         waits = {
             Basis.STEPS: pace.least_cycle_s,
             Basis.ROUND_TRIP: latency_s / 2,  # two exchanges may be in flight
-            Basis.LINK_RATE: kinds[0][-1],
+            Basis.LINK_RATE: min(line_s.values()),
         }
         least_s = max(waits.values())  # the pace adds what it measures of the processor
         waits[Basis.PROCESSOR] = pace.affordable_s
         basis = max(waits, key=waits.__getitem__)
-        fitting = [one for one in kinds if one[-1] <= waits[basis]]
-        enough = (one for one in fitting if one[1] >= _RANK_PER_STEP * pace.steps)
-        codec, rank, line_s = next(enough, fitting[-1])
-        return ExchangeChoice(codec, 1.0, basis, max(least_s, line_s), rank)
+        fitting = [kind for kind in line_s if line_s[kind] <= waits[basis]]
+        best = next((kind for kind in fitting if kind.steps >= pace.steps), fitting[-1])
+        return ExchangeChoice(best.codec, 1.0, basis, max(least_s, line_s[best]), best.rank)
 
 
 def _mean_nbytes(shapes: Shapes) -> int:

@@ -46,12 +46,18 @@ def test_a_long_round_trip_lengthens_the_cycle_and_so_makes_room_on_the_line():
 
 def test_a_faster_line_never_gets_a_longer_cycle_or_a_lower_rank_and_from_some_rate_on_no_more():
     pace = pace_of(8, 0.1)
-    choices = [BUDGET.choose(10 ** (power / 4), 0.002, pace) for power in range(16, 40)]
+    budget = budget_of(NodeConfig(), LARGE)
+    choices = [budget.choose(10 ** (power / 4), 0.002, pace) for power in range(16, 40)]
     assert {one.codec for one in choices} == {LOW_RANK}
     for slower, faster in pairwise(choices):
         assert faster.rank > slower.rank or faster.cycle_s <= slower.cycle_s
         assert faster.rank >= slower.rank
-    assert BUDGET.choose(2.5e6, 0.002, pace) == choices[-1]
+    assert budget.choose(1e7, 0.002, pace) == choices[-1]
+
+
+def test_a_small_model_goes_whole_after_a_single_step_if_the_line_carries_it():
+    choices = [BUDGET.choose(rate, 0.002, pace_of(1, 0.1)) for rate in (1e5, 1e6, 1e8)]
+    assert [one.codec for one in choices] == [LOW_RANK, NEAR, NEAR]
 
 
 def test_exchanges_that_the_user_asks_for_share_the_line_and_the_allowance_of_requests():
