@@ -7,7 +7,7 @@ NEWEST := .venv-newest
 WINE := .venv-wine
 NEWEST_PYTHON := 3.15
 # one line, since .github/workflows/ci.yml reads it with sed
-WITHOUT_TORCH := $(addprefix tests/,absence build cli core dashboard epochs fleet gossip lan lockstep machine node results runtime scenario sim storage support topology_files products/cli products/join_page products/roster products/study products/sums products/tables)
+WITHOUT_TORCH := $(addprefix tests/,absence build cli core dashboard epochs fleet gossip lan machine node results runtime scenario sim storage support topology_files products/cli products/join_page products/roster products/study products/sums products/tables)
 TEST_PACKAGES := loky mlxtend psutil pyarrow scikit-learn scipy hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 STAMP := $(VENV)/.installed
 # what the demo needs, which is little, and a part of the whole

@@ -1,13 +1,15 @@
-"""For how many rounds may a lockstep's member be missing before its knowledge suffers?
+"""What does a run in rounds end with if one of its two members fails?
 
 python benchmarks/absence.py                    three kinds of data with small models
+python benchmarks/absence.py --commit main      with the package of another commit
 python benchmarks/absence.py minilm --seeds 1   downloads the model
-python benchmarks/absence.py --returns          the member comes back for the last rounds
 
-Two members train with Adam, by the lockstep's own coding and factors but without a network. One
-of them is missing for the last rounds, in which its last update stands in. A *fall* is the larger
-of the two members' losses of accuracy since it left, in points; "none" is that of a run in which
-it stays.
+Both train with Adam at a decaying rate, in virtual time. A score is the accuracy of the sealed
+model, as the mean over both members' test rows.
+
+stays    nobody fails
+leaves   a member fails 15 steps before the end, and the other waits in vain
+returns  it fails after 30 % of its steps, and its script is started again a second later
 
 words    each member's texts have words of their own
 classes  each member has five of the ten digits
@@ -18,27 +20,28 @@ minilm   as in `_shared/minilm.py`
 from __future__ import annotations
 
 import argparse
-import copy
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import product
 from statistics import fmean
 from typing import Any
 
-import numpy as np
 import torch
+from _shared.commit import checked_out
 from _shared.report import finish, progress, table
 from sklearn.datasets import load_digits
 from torch import Tensor, nn
 
-from p2pfl.learning.pytorch.weights import ModuleWeights
-from p2pfl.lockstep.rules import coding
-from p2pfl.lockstep.rules.arithmetic import factors
-from p2pfl.lockstep.rules.notes import RoundPlan, RoundSeat, RoundUpdate, Term
+import p2pfl
+from p2pfl import testing
+from p2pfl.errors import PartialResultError
+from p2pfl.sim.threads import sleep
 
 Rows = tuple[Tensor, Tensor]
 TEST_EVERY = 4
+STORIES = "stays", "leaves", "returns"
 
 
 @dataclass(frozen=True)
@@ -49,8 +52,7 @@ class Case:
     rows: Callable[[int], Rows]
     rate: float
     batch_size: int = 32
-    steps: Sequence[int] = (30, 60, 150, 600)
-    decays: Sequence[bool] = (False, True)
+    steps: Sequence[int] = (30, 150)
 
 
 def words(member: int) -> Rows:
@@ -93,89 +95,59 @@ CASES = {
     "words": Case(lambda: nn.Sequential(nn.EmbeddingBag(300, 16), nn.Linear(16, 2)), words, 0.01),
     "classes": Case(perceptron, lambda member: digits(lambda y: y // 5 == member), 0.003),
     "same": Case(perceptron, lambda m: digits(lambda y: torch.arange(len(y)) % 2 == m), 0.003),
-    "minilm": Case(MiniLm, sentences, 1e-4, 8, steps=(60,), decays=(True,)),
+    "minilm": Case(MiniLm, sentences, 1e-4, 8, steps=(60,)),
 }
 
 
-class Run:
-    """The state of both members; a copy of it goes on by itself."""
+class FailureError(Exception):
+    """Ends a member's script."""
 
-    def __init__(self, case: Case, steps: int, *, decays: bool) -> None:
-        self.case = case
-        self.decays = decays
-        self.round = 0
-        self.round_steps = 10 if steps >= 200 else 5
-        self.rounds = steps // self.round_steps
-        self.rows = [case.rows(member) for member in (0, 1)]
-        self.model = case.model()
-        self.optimizers = [torch.optim.Adam(self.model.parameters(), fused=True) for _ in (0, 1)]
-        self.weights = ModuleWeights(self.model.train())
-        self.x = self.weights.read()
-        self.last: dict[int, tuple[RoundUpdate, Any]] = {}
 
-    def fork(self) -> Run:
-        """Return a copy that shares the module, which every use fills anew."""
-        other = copy.copy(self)
-        other.x, other.last, other.optimizers = self.x.copy(), dict(self.last), []
-        for optimizer in self.optimizers:
-            other.optimizers.append(torch.optim.Adam(self.model.parameters()))
-            other.optimizers[-1].load_state_dict(copy.deepcopy(optimizer.state_dict()))
-        return other
-
-    def play(self, until: int, members: Sequence[int] = (0, 1)) -> Run:
-        seats = tuple(RoundSeat(str(m), str(m), self.rounds * self.round_steps) for m in (0, 1))
-        while self.round < until:
-            self.last |= {member: self._train(member) for member in members}
-            terms = [Term(m, self.last[m][0], is_stand_in=m not in members) for m in (0, 1)]
-            weights = factors(RoundPlan(1, self.rounds, seats), terms, adds=True)
-            updates = [coding.Weighted(self.last[m][1], *weights[m]) for m in (0, 1)]
-            list(coding.add(self.weights.layout, self.x, updates))
-            self.round += 1
-        return self
-
-    @torch.no_grad()
-    def accuracies(self) -> Any:
-        self.weights.write(self.x)
-        self.model.eval()
-        tests = ((x[::TEST_EVERY], y[::TEST_EVERY]) for x, y in self.rows)
-        return np.array([100 * (self.model(x).argmax(1) == y).float().mean() for x, y in tests])
-
-    def _train(self, member: int) -> tuple[RoundUpdate, Any]:
-        (x, y), optimizer = self.rows[member], self.optimizers[member]
-        training = (torch.arange(len(y)) % TEST_EVERY).nonzero()[:, 0]
-        self.weights.write(self.x)
-        self.model.train()
-        rates = 0.0
-        for step in range(self.round_steps):
-            done = (self.round + step / self.round_steps) / self.rounds
-            rate = self.case.rate * (1 - done if self.decays else 1)
-            optimizer.param_groups[0]["lr"] = rate
-            rates += rate
-            batch = training[torch.randint(len(training), (self.case.batch_size,))]
+def train(case: Case, model: nn.Module, rows: Rows, steps: int, fails_at: int, **more: Any) -> None:
+    optimizer = torch.optim.Adam(model.parameters(), case.rate, fused=True)
+    scheduler = torch.optim.lr_scheduler.LinearLR(optimizer, 1, 0, steps)
+    (x, y), draws = rows, torch.Generator().manual_seed(int(rows[0].sum()))
+    training = (torch.arange(len(y)) % TEST_EVERY).nonzero()[:, 0]
+    options = {"members": 2, "steps": steps, "wait_minutes": 0.2, "quiet": True, **more}
+    with suppress(PartialResultError), p2pfl.join("absence", model, optimizer, **options) as swarm:
+        for step in range(steps):
+            if step == fails_at:
+                raise FailureError
+            batch = training[torch.randint(len(training), (case.batch_size,), generator=draws)]
             optimizer.zero_grad()
-            nn.functional.cross_entropy(self.model(x[batch]), y[batch]).backward()
+            nn.functional.cross_entropy(model(x[batch]), y[batch]).backward()
             optimizer.step()
-        arrays = (one.detach().reshape(-1).numpy() for one in self.weights.parameters())
-        data = coding.encode(self.weights.layout, arrays, self.x)
-        return RoundUpdate(b"", data.size, self.round_steps, rates, sets_pace=True), data
+            scheduler.step()
+            swarm.step()
+            if swarm.is_over:
+                break
 
 
-def leavings(run: Run, absences: Sequence[int]) -> Iterator[tuple[str, Any, Any]]:
-    """For each absence, the accuracies when the member left and at the end."""
-    for rounds in sorted((one for one in absences if one < run.rounds), reverse=True):
-        then = run.play(run.rounds - rounds).accuracies()
-        yield str(rounds), then, run.fork().play(run.rounds, members=[0]).accuracies()
-    yield "none", then, run.play(run.rounds).accuracies()
+def measure(name: str, steps: int, story: str, seed: int) -> tuple[float, float]:
+    """Return the score, and the virtual seconds of the run."""
+    logging.getLogger("p2pfl").setLevel(logging.ERROR)
+    torch.set_num_threads(1)
+    case, models = CASES[name], []
+    for _ in range(3):
+        torch.manual_seed(seed)
+        models.append(case.model())
+    rows = [case.rows(member) for member in (0, 1)]
+    fails_at = {"stays": steps, "leaves": steps - 15, "returns": round(0.3 * steps)}[story]
 
+    def program(rank: int, world_size: int) -> None:
+        try:
+            train(case, models[rank], rows[rank], steps, fails_at if rank else steps)
+        except FailureError:
+            if story == "returns":
+                sleep(1)
+                train(case, models[2], rows[rank], steps, steps, resume=True)
 
-def returns(run: Run, shares: Sequence[float]) -> Iterator[tuple[str, Any, Any]]:
-    """The member leaves after 30 % of the run, and is back for these shares of its absence."""
-    left = round(0.3 * run.rounds)
-    then = run.play(left).accuracies()
-    for share in sorted(shares, reverse=True):
-        back = max(round((run.rounds - left) * share / (1 + share)), 1)
-        run.play(run.rounds - back, members=[0])
-        yield f"{share:g}", then, run.fork().play(run.rounds).accuracies()
+    nodes = testing.Swarm(program, nodes=2, seed=seed)
+    nodes.run()
+    model = models[0].eval()
+    with torch.no_grad():
+        right = [model(x[::TEST_EVERY]).argmax(1) == y[::TEST_EVERY] for x, y in rows]
+    return fmean(100 * one.double().mean().item() for one in right), max(nodes.ended_s.values())
 
 
 def main() -> None:
@@ -183,36 +155,22 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("cases", nargs="*", metavar="CASE")
-    parser.add_argument("--missing", type=int, nargs="+", default=[1, 2, 3], metavar="ROUNDS")
-    parser.add_argument("--returns", action="store_true")
     parser.add_argument("--seed", type=int, default=0, help="the first one")
     parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--commit", help="run the nodes of this commit; by default this tree's")
     parser.add_argument("--json", action="store_true", help="one JSON object as the last line")
     options = parser.parse_args()
-    torch.set_num_threads(1)
-    rows = []
-    for name in options.cases or ["words", "classes", "same"]:
-        progress(name)
-        case = CASES[name]
-        for steps, decays in product(case.steps, case.decays):
-            falls, gains = defaultdict(list), defaultdict(list)
-            for seed in range(options.seed, options.seed + options.seeds):
-                torch.manual_seed(seed)
-                run = Run(case, steps, decays=decays)
-                ends = (
-                    returns(run, [0.1, 0.5, 1, 2])
-                    if options.returns
-                    else leavings(run, options.missing)
-                )
-                for key, then, end in ends:
-                    falls[key].append(max(then - end))
-                    gains[key].append(fmean(end - then))
-            cells = {key: f"{max(falls[key]):.1f} ({fmean(gains[key]):+.1f})" for key in falls}
-            rows.append({"data": name, "steps": steps, "decays": decays, **cells})
+    rows, seeds = [], range(options.seed, options.seed + options.seeds)
+    with checked_out(options.commit) as checkout:
+        for name in options.cases or ["words", "classes", "same"]:
+            for steps, story in product(CASES[name].steps, STORIES):
+                progress(f"{name}, {steps} steps, {story}")
+                runs = [checkout.call(measure, name, steps, story, seed) for seed in seeds]
+                accuracy, seconds = map(fmean, zip(*runs, strict=True))
+                figures = {"accuracy": accuracy, "seconds": seconds}
+                rows.append({"data": name, "steps": steps, "member": story, **figures})
     if not options.json:
-        columns = max(rows, key=len)  # a short run has no long absence
-        rows = [{key: row.get(key, "") for key in columns} for row in rows]
-        print(f"the worst fall of all seeds (and the mean gain of both members)\n{table(rows)}")
+        print(table(rows))
     finish({"rows": rows}, as_json=options.json, packages=["torch"])
 
 

@@ -35,7 +35,7 @@ digits = find_task("digits")
 model, train_data, test_data = digits.model, digits.train_data, digits.test_data
 learning_rate, batch_size, epochs = digits.rate, 16, 8
 """
-LOCKSTEP = """
+ROUNDS = """
 import torch, p2pfl
 
 def train(rank, world_size):
@@ -99,12 +99,12 @@ def thin() -> list[dict[str, str]]:
 
 
 def shared() -> list[dict[str, str]]:
-    """Three nodes in lockstep, whose rounds wait for the line that they share."""
+    """Three nodes whose rounds wait for the line that they share."""
     rows = []
     for rate, engine in product((50_000, 200_000), ("processes", "virtual")):
         progress(f"{engine} at {rate} bytes/s")
         with TemporaryDirectory() as folder:
-            Path(folder, "rounds.py").write_text(LOCKSTEP)
+            Path(folder, "rounds.py").write_text(ROUNDS)
             tables = {"compute": {"step_s": STEP_S}, "network": {"shared_bytes_per_s": rate}}
             scenario = Scenario(nodes=3, program=f"{folder}/rounds.py:train", **tables)
             trace = play(scenario, engine=engine, folder=Path(folder, "run"))

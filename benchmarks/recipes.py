@@ -13,7 +13,7 @@ epochs        the script joins a swarm, and takes its epochs from `swarm.epochs`
 awake         the same, but no device sleeps
 near          the same, but no device is far away or cut off
 joined        it joins, and keeps its own epochs
-lockstep      it joins with `members=`
+rounds        it joins with `members=`
 alone         the first device by itself
 ddp           every step takes a batch of each device, and waits for the slowest
 ddp-free      the same on a free line, whatever the case's
@@ -69,9 +69,9 @@ FRESH_SEEDS, TUNING_SEEDS = range(301, 306), range(10, 12)
 QUICK_CASES = "unequal-rows", "resnet", "transformer"
 GOSSIPING = "epochs", "awake", "near", "joined"
 ON_FREE_LINE = "ddp-free", "ddp-by-speed-free"
-RUNNERS = *GOSSIPING, "lockstep", *_recipes.references.RUNNERS, *ON_FREE_LINE, "powersgd"
+RUNNERS = *GOSSIPING, "rounds", *_recipes.references.RUNNERS, *ON_FREE_LINE, "powersgd"
 RUNNERS += _recipes.decisions.RUNNERS
-TRAINER_RUNNERS = "epochs", "joined", "lockstep", "alone"
+TRAINER_RUNNERS = "epochs", "joined", "rounds", "alone"
 SWEEP_FACTORS = 1, 0.5, 2
 
 _SCRIPT = [HERE / f"_recipes/{part}.py" for part in ("work", "script", "references")]

@@ -10,7 +10,7 @@ model at the end, and not of the best one on the way. Each case runs at its own 
 25 ms a step, where an update covers fewer steps.
 
     pooled                    one machine with the batches of all devices
-    epochs, gossip, lockstep  the three modes of p2pfl
+    epochs, gossip, rounds    p2pfl; `rounds` joins with members=
     fedavg                    a server, with as many rounds as the bytes of `epochs` pay for
     fedavg-short              the same with rounds of six steps, whatever they cost
     one-byte, one-byte-twice  FedAvg whose changes are rounded to int8, with the bytes of `gossip`
@@ -37,7 +37,7 @@ from _shared.results import Figures, Results, best_rate, digest, join_options, r
 from _skew import runners
 from _skew.cases import CASES, SMALL, Case
 
-MODES = "epochs", "gossip", "lockstep"
+MODES = "epochs", "gossip", "rounds"
 RUNNERS = "pooled", *MODES, "fedavg", "fedavg-short"
 ONE_BYTE = {"one-byte": 1, "one-byte-twice": 2}
 """Each with its bytes, as a multiple of those of gossip."""

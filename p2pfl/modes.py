@@ -16,7 +16,7 @@ from p2pfl.absence.shared_model import SharedModel
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.results.provenance import SHARED
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.messages import Body, Busy, RoundSync, ShareUpdates
+from p2pfl.core.wire.messages import Body, Busy, ShareUpdates
 from p2pfl.fleet.restoring import Restoring
 from p2pfl.node.exchange.responder import Handlers
 from p2pfl.node.gossip_mode import GossipMode
@@ -31,7 +31,6 @@ from p2pfl.runtime.work import Spawn
 if TYPE_CHECKING:
     from p2pfl.epochs.replication.host import Host
     from p2pfl.epochs.run import PlannedRun
-    from p2pfl.lockstep.relay import RoundRelay
     from p2pfl.results.seals.sealed_run import SealedRun
     from p2pfl.results.seals.sealer import Sealer
 
@@ -47,8 +46,6 @@ def choose_mode(node: Node, inputs: ModeInputs) -> Mode:
         return _as_host(node, inputs, GossipMode(node, inputs))
     shared, best = inputs.models.earlier(inputs.saved)
     node.keeper = keeper = Keeper(node, inputs.models, inputs.executor, inputs.saved, best)
-    if node.config.stop.members and node.learner.is_loop:
-        return _lockstep(node, inputs, keeper)
     if node.learner.plan is None:
         return _gossip(node, inputs, keeper, shared)
     if shared is not None and inputs.saved.provenance.is_shared:
@@ -82,30 +79,14 @@ def _gossip(node: Node, inputs: ModeInputs, keeper: Keeper, model: Checkpoint | 
 def _as_host(node: Node, inputs: ModeInputs, gossip: GossipMode) -> GossipMode:
     """Let the members of a run meet through this node, if it has no data."""
     if not node.learner.has_data:
-        relay, host = partial(_relay, node, inputs.spawn), partial(_host, node, inputs.spawn)
-        gossip.attach("rounds", _OnDemand(Capability.LOCKSTEP, RoundSync, relay))
-        gossip.attach("updates", _OnDemand(Capability.UPDATES, ShareUpdates, host))
+        gossip.attach("updates", _OnDemand(partial(_host, node, inputs.spawn)))
     return gossip
-
-
-def _relay(node: Node, spawn: Spawn) -> RoundRelay:
-    from p2pfl.lockstep.relay import RoundRelay
-
-    return RoundRelay(node, spawn)
 
 
 def _host(node: Node, spawn: Spawn) -> Host:
     from p2pfl.epochs.replication.host import Host
 
     return Host(node, cast("Sealer | None", node.sealer), spawn)
-
-
-def _lockstep(node: Node, inputs: ModeInputs, keeper: Keeper) -> Mode:
-    from p2pfl.lockstep.mode import LockstepMode
-
-    mode = LockstepMode(node, keeper=keeper, spawn=inputs.spawn)
-    node.lockstep = mode.member
-    return mode
 
 
 def _task_by_epochs(node: Node, inputs: ModeInputs, keeper: Keeper) -> Mode:
@@ -155,23 +136,20 @@ def _attach(node: Node, run: SealedRun) -> None:
 
 
 class _OnDemand:
-    """A host's `hooks.ModeService` for a kind of run, which is loaded when its first member calls.
+    """A host's `hooks.ModeService` for runs by epochs, which is loaded when a member calls.
 
     Args:
-        request: the type of the members' calls.
-        load: returns the service that answers them.
+        load: returns the service that answers the members.
     """
 
-    def __init__(
-        self, capability: Capability, request: type[Body], load: Callable[[], RoundRelay | Host]
-    ) -> None:
-        self.capabilities: int = capability.value
-        self.handlers: Handlers = {request: self}
+    def __init__(self, load: Callable[[], Host]) -> None:
+        self.capabilities: int = Capability.UPDATES.value
+        self.handlers: Handlers = {ShareUpdates: self}
         self._load = load
         self._called = asyncio.Event()
 
     @cached_property
-    def _service(self) -> RoundRelay | Host:
+    def _service(self) -> Host:
         self._called.set()
         return self._load()
 

@@ -35,7 +35,6 @@ UNUSED = (
     "p2pfl.core.links.data_plan",
     "p2pfl.core.privacy",
     "p2pfl.storage.budget_file",
-    "p2pfl.lockstep",
     "p2pfl.products",
     "p2pfl.report",
     "p2pfl.support.readers",

@@ -90,7 +90,7 @@ USUAL = {
     # real batches are four times as large, so that steps outweigh exchanges as with larger models
     "real-resnet": (_real("resnet", rate=0.1, batch_size=128, epoch_steps=200), "ddp"),
     "wide": (_real("wide", rate=0.002, batch_size=128, epoch_steps=200, mbit=100), "ddp-free"),
-    "real-minilm": (_minilm(is_real=True, mbit=100), "lockstep"),
+    "real-minilm": (_minilm(is_real=True, mbit=100), "rounds"),
 }
 """Each case with the runner that it is measured against."""
 CASES = USUAL | {
@@ -106,7 +106,7 @@ CASES = USUAL | {
         "ddp-free",
     ),
     "sixteen": (_perceptron(epoch_steps=100, skew=0.8, slowness=_SIXTEEN), "ddp"),
-    "minilm": (_minilm(step_s=0.3), "lockstep"),
+    "minilm": (_minilm(step_s=0.3), "rounds"),
     "real-transformer": (_transformer(batch_size=32, slowness=(1, 3), is_real=True), "ddp"),
     "best-file": (
         _real("perceptron", 0.003, 32, 50, 25, slowness=(1, 2, 3), step_s=0.01, decides=True),
@@ -114,7 +114,7 @@ CASES = USUAL | {
     ),
     "real-lora": (
         _real("lora", rate=0.004, batch_size=8, epoch_steps=40, mbit=100, has_trainer=True),
-        "lockstep",
+        "rounds",
     ),
 }
 

@@ -44,12 +44,12 @@ def joined(script: Script, join: Join) -> None:
             swarm.step(script.step(x, y))
 
 
-def lockstep(script: Script, join: Join) -> None:
+def rounds(script: Script, join: Join) -> None:
     """The same, in rounds."""
     joined(script, partial(join, members=script.case.devices, steps=script.steps))
 
 
-RUNNERS = {"epochs": epochs, "joined": joined, "lockstep": lockstep}
+RUNNERS = {"epochs": epochs, "joined": joined, "rounds": rounds}
 
 
 def fingerprint(script: Script) -> bytes:

@@ -12,7 +12,7 @@ from transformers import PrinterCallback, Trainer, TrainerCallback, TrainingArgu
 
 from p2pfl.integrations.transformers import SwarmCallback
 
-_KEYWORDS = {"epochs": "wait_for", "lockstep": "members"}
+_KEYWORDS = {"epochs": "wait_for", "rounds": "members"}
 
 
 class _Device(TrainerCallback):

@@ -131,9 +131,9 @@ def fedavg(case: Case, seed: int, rounds: int, is_rounded: bool = False) -> Figu
 def in_swarm(
     case: Case, seed: int, mode: str, options: Mapping[str, Any], scripts_of: ScriptsOf = _scripts
 ) -> Figures:
-    """Simulate "epochs", "gossip" or "lockstep"; gossip scores the mean of its devices' results."""
+    """Simulate "epochs", "gossip" or "rounds"; gossip scores the mean of its devices' results."""
     scripts = scripts_of(case, seed)
-    if mode == "lockstep":
+    if mode == "rounds":
         options = {"members": case.devices, "steps": case.steps, **options}
 
     def program(rank: int, world_size: int) -> None:

@@ -15,8 +15,6 @@ from p2pfl.support.text import printable
 
 _RATE_RATIO = 9.0
 """Just below a slip by one digit."""
-_UPDATE_RATIO = 25.0
-"""Unequal data alone make the updates of SGD several times as long."""
 PLAIN, CORRECTED, FROZEN = "plain", "corrected", "frozen"
 """What a member in gossip does with BatchNorm."""
 
@@ -48,19 +46,6 @@ def unequal_rates(rates: Sequence[Rate]) -> dict[str, str]:
     return {
         "rate": f"{high.name} trains at a learning rate of {high.now:.3g} and {low.name} at "
         f"{low.now:.3g}, which may spoil the model of all; give all members the same rate"
-    }
-
-
-def unequal_updates(lengths: Sequence[tuple[float, str]]) -> dict[str, str]:
-    """Compare the lengths of the members' updates from one model, each divided by its rates."""
-    moving = sorted(one for one in lengths if one[0] > 0)
-    if not moving or moving[-1][0] < _UPDATE_RATIO * moving[0][0]:
-        return {}
-    (short, of_short), (long, of_long) = moving[0], moving[-1]
-    return {
-        "update": f"the updates of {of_long} are {long / short:.0f} times as long as those of "
-        f"{of_short}, which may spoil the model of all; check that both scale their data and "
-        "their loss alike, and train the same layers"
     }
 
 

@@ -22,6 +22,7 @@ class Plan:
         position: set by the node. Given the batches of the present cycle so far, it returns how
             many of the plan's batches the swarm's progress stands for. Schedules follow it.
         is_by_steps: the script knows no epochs, so it is told of steps.
+        is_in_rounds: the members wait for each other's updates every few steps.
         pass_batches, meets_every, most: see `Seat`.
     """
 
@@ -30,6 +31,7 @@ class Plan:
     at_least: float = 0.0
     position: Callable[[int], int] | None = None
     is_by_steps: bool = False
+    is_in_rounds: bool = False
     pass_batches: int = 0
     meets_every: float = 0.0
     most: int = 0

@@ -37,7 +37,7 @@ class Cause(Enum):
     PEERS_RESTORE = auto()
     """A peer's model has a higher generation, so it goes back to a restore elsewhere."""
     COMMON_MODEL = auto()
-    """A run by epochs or a lockstep puts in the model that all its members hold."""
+    """A run by epochs puts in the model that all its members hold."""
 
     @property
     def is_peers_model(self) -> bool:

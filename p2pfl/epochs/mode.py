@@ -26,7 +26,6 @@ class EpochsMode:
         trainer: takes the steps of a task; None for a script, which takes its own.
     """
 
-    takes_exchanges = True  # from guests; `PlannedRun.keeps_apart` refuses all others
     absences: Absence | None = None
 
     def __init__(

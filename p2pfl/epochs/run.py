@@ -330,6 +330,7 @@ class PlannedRun(SealedRun):
     def describe(self) -> dict[str, Any]:
         """See `Run`."""
         waiting = self.course.waiting or self.meetings.waiting or self.stragglers.waiting
+        waiting = waiting or self.company.round_wait
         return self.status.describe(
             super().describe() | self.scores.describe(), self.value, waiting
         )
@@ -457,15 +458,16 @@ class PlannedRun(SealedRun):
         if found.given_up:
             self._end(found.given_up, has_given_up=True)
         course.on_wait(found.waiting)
-        self.guests.observe(self.company.unplanned() if course.phase in BEFORE_END else set())
+        is_free = not self.plan.is_in_rounds  # rounds have no guests, and nobody falls behind
+        has_guests = is_free and course.phase in BEFORE_END
+        self.guests.observe(self.company.unplanned() if has_guests else set())
         stated = self._sealing.ledger.present()
         paused = {key_of(node) for node, one in stated.items() if one.is_paused}
         self.meetings.expected = expected = frozenset(map(key_of, self.company.expected))
         able = expected - self.meetings.board.ahead().keys() - paused
-        self.stragglers.observe(
-            able if course.phase is MemberPhase.TRAINING else set(), self._node.clock()
-        )
-        if course.phase is MemberPhase.TRAINING:
+        may_fall_behind = is_free and course.phase is MemberPhase.TRAINING
+        self.stragglers.observe(able if may_fall_behind else set(), self._node.clock())
+        if may_fall_behind:
             self.company.warn_of_shortfalls(self.stragglers.protected)
         if course.phase in BEFORE_END:
             self._arrivals.observe()

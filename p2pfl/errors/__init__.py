@@ -13,10 +13,10 @@
     │       └── SaveError        the disk has refused a model that had to be saved
     ├── LearnerError           ours: training went wrong (non-finite loss or weights)
     ├── NetworkError           ours: no usable interface, port in use, multicast refused
-    ├── LockstepError          the members of a lockstep have not come, or this one's node failed
     ├── ProgramError           a scenario's program has raised; the text has its traceback
     ├── RunError               the members of a run by epochs have not come, or its node failed
-    │   └── PartialResultError  it, or a lockstep, has ended without some member's training
+    │   ├── LockstepError      the members of a run in rounds have not come
+    │   └── PartialResultError  it has ended without some member's training
     ├── SumError               a question to the sites of a roster ends without a result
     └── PeerError              the peer's: recorded against the peer, never stops the node
         ├── PeerUnreachable    it could not be connected to: the request never left
@@ -134,11 +134,11 @@ class RunError(P2pflError):
 
 
 class PartialResultError(RunError):
-    """A run by epochs or a lockstep has ended partial. The model holds that, and it is stored."""
+    """A run by epochs has ended partial. The model holds that, and it is stored."""
 
 
-class LockstepError(P2pflError):
-    """A loop that has joined with `members=` cannot go on."""
+class LockstepError(RunError):
+    """A run in rounds cannot begin, as when its `members` have not come."""
 
 
 class ProgramError(P2pflError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from p2pfl.core.wire.capabilities import COMMON_END, Capability
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.errors import ConfigError, SaveError
 from p2pfl.node.node import Node
 from p2pfl.support.text import one_line
@@ -15,7 +15,7 @@ class Refusals(NamedTuple):
     """What a command says in each mode that shares no decisions; an empty text refuses nothing.
 
     Attributes:
-        own_run: the node is in a run by epochs or a lockstep.
+        own_run: the node is in a run by epochs.
         peers_run: a member that trains is, or is in robust mode.
     """
 
@@ -35,7 +35,7 @@ def refusal(node: Node, texts: Refusals, *, is_study: bool) -> str:
         return texts.study if is_study or node.config.study else texts.robust
     if node.mode.absences is None:
         return texts.own_run
-    peers, modes = node.peers, COMMON_END | Capability.ROBUST
+    peers, modes = node.peers, Capability.UPDATES | Capability.ROBUST
     return texts.peers_run if any(peers.supports(one, modes) for one in peers.trainers()) else ""
 
 

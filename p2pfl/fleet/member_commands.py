@@ -147,9 +147,9 @@ def _refusals(verb: str, *, has_data: bool) -> Refusals:
         study=f"all sites of a study have approved who takes part, so none can {verb} another; end "
         "the run with `p2pfl finish`, and write a new study",
         robust=f"in robust mode no node takes another's word about a member; {fix}",
-        own_run=f"only gossip can {verb} a member, and not a run by epochs or a lockstep; "
+        own_run=f"only gossip can {verb} a member, and not a run by epochs; "
         + (wait if verb == "retire" else fix),
-        peers_run="members of this swarm run by epochs, in lockstep or in robust mode, where none "
+        peers_run="members of this swarm run by epochs or in robust mode, where none "
         f"can {verb} another; " + ("see their status" if verb == "retire" else fix),
     )
     # a node that gossips with its own data waits for the absent, whatever other members do

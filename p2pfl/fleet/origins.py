@@ -25,7 +25,7 @@ from p2pfl.core.results.origin import (
     unpack_origin,
 )
 from p2pfl.core.results.provenance import Provenance
-from p2pfl.core.wire.capabilities import COMMON_END, Capability
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Ack, Body, CatchUp, Exchange, Flow, Model, Packet
 from p2pfl.errors import WireError
 from p2pfl.results.trainers import TRAINERS_EXTENSION, key_of, unpack_keys
@@ -209,7 +209,7 @@ class Origins:
         # A sender that has not heard this node yet leaves out what its model is judged by.
         if request.capabilities & Capability.ORIGINS:
             # the members of a run by epochs state none, and mix with their guests
-            return not request.capabilities & COMMON_END
+            return not request.capabilities & Capability.UPDATES
         both_name_trainers = request.capabilities & self._node.rpc.announced & Capability.TRAINERS
         lacks_trainers = bool(both_name_trainers) and TRAINERS_EXTENSION not in request.extensions
         return generation > own and lacks_trainers

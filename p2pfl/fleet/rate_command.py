@@ -20,8 +20,8 @@ _ASK = "`p2pfl status` of a member says why"
 _REFUSALS = Refusals(
     study="all sites of a study have approved how they train; write a new study",
     robust=f"in robust mode no node takes a setting from another; {_BY_HAND}",
-    own_run="a run by epochs or a lockstep follows its own schedule, and takes no other rate",
-    peers_run="members of this swarm run by epochs, in lockstep or in robust mode, and take no "
+    own_run="a run by epochs follows its own schedule, and takes no other rate",
+    peers_run="members of this swarm run by epochs or in robust mode, and take no "
     f"other rate; {_BY_HAND}",
 )
 

@@ -67,7 +67,7 @@ def _check_mode(node: Node, *, is_anew: bool, is_study: bool) -> None:
 
     at_rest = "stop this one, restore, and start it again"
     in_run = (
-        "members of this swarm run by epochs, in lockstep or in robust mode, where no running "
+        "members of this swarm run by epochs or in robust mode, where no running "
         f"node replaces the model; {fix(at_rest)}"
     )
     texts = Refusals(

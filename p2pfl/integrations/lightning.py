@@ -28,7 +28,7 @@ class SwarmCallback(Callback):
     """Trains in a swarm; validation, checkpoints and the final model have the swarm's weights.
 
     Give `wait_for` for a run by epochs. Without it the trainers gossip, or with `members=` work in
-    lockstep, each for its own number of steps. The last checkpoint and the final model are the
+    rounds, each for its own number of steps. The last checkpoint and the final model are the
     swarm's result; see `Swarm.result`. A checkpoint that the trainer resumes from wins over the
     node's.
 
@@ -114,7 +114,7 @@ class SwarmCallback(Callback):
             options["steps"] = _steps_left(trainer, module)
             if trainer.reload_dataloaders_every_n_epochs and trainer.max_steps < 0:
                 log.warning(
-                    "the lockstep plans %d steps, by the length of this epoch; if later epochs "
+                    "the run plans %d steps, by the length of this epoch; if later epochs "
                     "differ, give SwarmCallback steps=, the sum over all of them",
                     options["steps"],
                 )
@@ -153,7 +153,7 @@ class SwarmCallback(Callback):
             self.swarm.step(loss)
             if self.swarm.is_over and not (trainer.should_stop or _is_finished(trainer)):
                 log.warning(
-                    "the lockstep is over, so the trainer stops after %d steps although it has "
+                    "the run is over, so the trainer stops after %d steps although it has "
                     "more; give SwarmCallback steps=, the number of all of them",
                     trainer.global_step,
                 )

@@ -31,7 +31,7 @@ from p2pfl.loop.background.learner import LoopLearner, as_list
 from p2pfl.loop.background.runtime import RUNTIME
 from p2pfl.loop.background.start import IF_FOUND, IF_JOINT_RUN, LoopStart
 from p2pfl.loop.gossip.gossip import GossipLoop
-from p2pfl.loop.lockstep.lockstep import lockstep_config, share_of
+from p2pfl.loop.run.round_options import check_config, round_options
 from p2pfl.loop.swarm import Swarm
 from p2pfl.support.text import VALID_NAME, is_valid_name
 
@@ -83,9 +83,9 @@ def join(
     The node saves and leaves when the program ends, or on `Swarm.close`. A second call with the
     same swarm and name replaces the first node.
 
-    With `members`, the loops train in *lockstep*, for runs that must repeat exactly: `join` waits
+    With `members`, a run begins here and goes in *rounds*, so that it repeats exactly: `join` waits
     until all are there, `Swarm.step` waits at the end of each round, and all end with one model.
-    After a finished lockstep, the next starts from the weights in `model` unless told to resume.
+    After such a run has ended, the next starts from the weights in `model` unless told to resume.
 
     Args:
         swarm: nodes of one swarm find each other and mix; "default" if None.
@@ -109,12 +109,12 @@ def join(
         age: the local steps that those weights count for. Nodes whose model has less than a tenth
             of that take it over. All others average with them, so they must be of one training.
         result: "mean", "shared", "latest" or "best", in place of the choice of `Swarm.result`.
-        members: how many loops train in lockstep; `wait_minutes` limits each wait for them.
-        steps: the optimizer steps that this loop will take in the lockstep, from now on.
+        members: how many loops train in rounds; `wait_minutes` limits each wait for them.
+        steps: the optimizer steps that this loop will take in those rounds, from now on.
         round_steps: those of a round; by default 5, and 10 for two members from 200 steps on.
         add_updates: False averages them; by default only those of Adam and its kin are added.
-        processor: the tokenizer or processor of a model of transformers. A run by epochs and a
-            lockstep store it for `p2pfl export --pretrained`, and it is never sent.
+        processor: the tokenizer or processor of a model of transformers. A run by epochs
+            stores it for `p2pfl export --pretrained`, and it is never sent.
         quiet: do not print the node's address, what it shares, and who comes and goes.
 
     Raises:
@@ -122,7 +122,7 @@ def join(
         StateError: the state directory is of another model, another process runs in it, or the
             program has to give `resume`.
         NetworkError: the port is taken.
-        LockstepError: the other members have not come.
+        LockstepError: the other `members` have not come.
     """
     if unused := [name for name in _FOR_TASKS if name in options]:
         raise ConfigError(f"join: {unused[0]} is for task files; a loop decides that itself")
@@ -160,9 +160,9 @@ def join(
     members = config.stop.members if members is None else members
     if members is not None and RUNTIME.get().is_alone:
         members = 1
-    share = share_of(members, steps, round_steps, add_updates, as_list(optimizer))
-    if share is not None:
-        config = lockstep_config(config, share, result)
+    rounds = round_options(members, steps, round_steps, add_updates, as_list(optimizer))
+    if rounds is not None:
+        check_config(config, result)
     if noisy:
         config = opacus.OpacusConfig.of(config, privacy)
     if config.throttle.needs_monitor:
@@ -192,26 +192,12 @@ def join(
         if not is_module(given):
             return LoopLearner(ArrayWeights(given, shared, facts), optimizer, samples, timing)
         from p2pfl.learning.pytorch.blueprint import Blueprint
-        from p2pfl.learning.pytorch.optimizer import training_bytes
-        from p2pfl.learning.pytorch.second_moments import shared_moments
         from p2pfl.learning.pytorch.weights import ModuleWeights
         from p2pfl.loop.gossip.private import PrivateLoop
-        from p2pfl.loop.watching.contract import Contract
 
         weights = ModuleWeights(given, shared, facts, keeps_modes=mechanism is not None)
         weights.compare_outputs()
         names = [entry.name for entry in weights.layout.entries]
-        if share is not None:  # the optimizer of a finite run is for its trainer to save
-            learner = LoopLearner(weights, None, samples, timing)
-            learner.contract = Contract(
-                weights, as_list(optimizer), learner.schedule, lambda: members == 1
-            )
-            learner.moments = shared_moments(learner.contract.optimizers, weights)
-            learner.training_bytes = sum(
-                training_bytes(one, is_saved=False) for one in share.optimizers
-            )
-            learner.describe = Blueprint(given, names, processor).entries
-            return learner
         if mechanism is None:
             learner = LoopLearner(weights, optimizer, samples, timing)
         else:
@@ -244,7 +230,7 @@ def join(
                 budget.config.steps,
             )
         is_next = resume is None and identity in earlier_joins and earlier_joins[identity].has_ended
-        is_own_start = resume is False or is_next or (share is not None and not resume)
+        is_own_start = resume is False or is_next or (rounds is not None and not resume)
         return replace(ready, replaces_model=is_own_start)
 
     start = partial(
@@ -254,6 +240,7 @@ def join(
         next_run=config.stop.next_run,
         run=run or "",
         has_stepped=model is None,
+        is_in_rounds=rounds is not None,
     )
     return Swarm(
         connect,
@@ -263,7 +250,7 @@ def join(
         start=start,
         result=result,
         classes=len(schema.classes) or _label_count(model),
-        share=share,
+        share=rounds,
     )
 
 

@@ -1,4 +1,4 @@
-"""What `Swarm` asks of the loop that it hands over to: by epochs, in gossip or in lockstep."""
+"""What `Swarm` asks of the loop that it hands over to: by epochs or in gossip."""
 
 from __future__ import annotations
 
@@ -33,7 +33,6 @@ class Loop(Protocol):
     """One way to train with others. All methods run in the program's thread.
 
     `Swarm` has checked the arguments, and documents what its users can expect of each call.
-    The defaults are those of a lockstep, which has no arrays, no privacy and only one model.
 
     Attributes:
         counts_partial_batches: its plan counts each piece into which Opacus splits a batch.
@@ -70,11 +69,9 @@ class Loop(Protocol):
 
     def mix(self, arrays: Any, steps: int, loss: Any) -> bool:
         """Do the same for arrays; return False if they do not count as training."""
-        return False
 
     def await_private_step(self) -> bool:
         """Wait until the next private step is due; return False if none will be."""
-        return False
 
     def on_stop_condition(self) -> bool:
         """Act on a stop condition such as `minutes=`, and return whether to close the swarm."""
@@ -84,14 +81,13 @@ class Loop(Protocol):
         """Put the swarm's current weights into the model, and return it."""
 
     def result(self, model: str | None) -> Any:
-        """Wait for a lockstep's last round, and then do as `show`."""
+        """End a run, and then do as `show`."""
 
     def show(self, model: str | None) -> Any:
         """Put the result so far, or the kept model of that name, into the model, and return it."""
 
     def put_back(self) -> None:
         """Undo `show`, so that training goes on from the latest weights."""
-        return
 
     def discard_changes(self) -> None:
         """Set the model back to the node's latest weights."""

@@ -6,7 +6,7 @@
     any     load_common                 COMMON
     any     on_step, discard_changes    OWN
 
-Gossip, epochs and lockstep decide which model to show, and when. Together they keep the contract in
+Gossip and runs by epochs decide which model to show, and when. Together they keep the contract in
 docs/training-loop.md, "What the node writes into your model".
 """
 
@@ -36,7 +36,7 @@ class Holds(Enum):
     OWN = auto()
     """The weights that it trains, wherever `Sharing` lets its next step begin."""
     COMMON = auto()
-    """The model of all members, to keep: that of a lockstep's round, or the result of a run."""
+    """The model of all members, to keep: the result of a run."""
     SHOWN = auto()
     """A model to evaluate or save, while its own weights are set aside."""
 
@@ -149,13 +149,10 @@ class ScriptModel:
         self.holds = Holds.OWN
         self.shown = self.at_meeting = self._synced = None
 
-    def load_common(self, common: Vector, *, read_back: bool = False) -> Vector | None:
-        """Write the common model; `read_back` returns it as the script's types have rounded it."""
+    def load_common(self, common: Vector) -> None:
+        """Write the common model."""
         self._hold(Holds.COMMON)
-        if read_back:
-            return self._weights.load(common)
         self._weights.write(common)
-        return None
 
     def discard_changes(self) -> None:
         """Give up all that is set aside, and reset the local values; the caller loads the rest."""

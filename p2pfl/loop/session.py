@@ -1,6 +1,6 @@
 """A joined loop's node from its start to its close, and which `Loop` trains with it.
 
-That is a `GossipLoop` until `begin_run` replaces it with an `EpochsLoop`, or a `LockstepLoop` if
+That is a `GossipLoop` until `begin_run` replaces it with an `EpochsLoop`, which happens at once if
 `join` was given `members`. A program has one session for each identity, and closes all at its exit.
 No error can reach the program then, so what would have been one gives it an exit status.
 """
@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, cast
 from p2pfl.build import (
     Prepared,
 )
+from p2pfl.core.parameters.settings import ROUNDS, RUN
+from p2pfl.core.plan import Plan
 from p2pfl.errors import (
     ConfigError,
     OutOfMemoryError,
@@ -34,14 +36,13 @@ from p2pfl.loop.background.start import LoopStart
 from p2pfl.loop.background.thread import NodeThread
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
 from p2pfl.loop.gossip.gossip import GossipLoop
-from p2pfl.loop.lockstep.lockstep import LockstepLoop, Share
 from p2pfl.loop.protocol import CloseCause, Loop
+from p2pfl.loop.run.round_options import RoundOptions
 from p2pfl.loop.script_model import script_model
 from p2pfl.ports import pack_json
 from p2pfl.support.spool import tell
 
 if TYPE_CHECKING:
-    from p2pfl.core.plan import Plan
     from p2pfl.loop.run.counter import Counter
     from p2pfl.loop.run.together import Together
 
@@ -68,9 +69,9 @@ class Session:
         quiet: bool,
         start: Callable[[LoopLearner, Earlier | None, tuple[int, ...]], LoopStart],
         result: str | None,
-        share: Share | None,
+        rounds: RoundOptions | None,
     ) -> None:
-        self.share = share
+        self.rounds = rounds
         self.runtime = RUNTIME.get()
         self._make_start = start
         self.choice = result
@@ -102,11 +103,11 @@ class Session:
         earlier = self.runtime.earlier.get(self._identity)
         self._member = ready.config.swarm, ready.config.name
         self._origin = start = self._make_start(self.learner, earlier, self._ended_elsewhere())
-        choose = start.choose if self.share is None else start.choose_for_lockstep
-        ready = replace(ready, choose_start=choose)
+        ready = replace(ready, choose_start=start.choose)
         thread = NodeThread(self.runtime, ready, self.learner, start.check, quiet=self.quiet)
         self.model = script_model(model, self.learner, thread.node)
-        self.loop = self._make_loop(thread)
+        parts = self.model, thread, self.learner, self.runtime.on_steps, self.checked
+        self.loop = GossipLoop(*parts, choice=self.choice, quiet=self.quiet)
         self.thread = thread
         self.state = thread.state
         joined[self._identity] = self
@@ -121,6 +122,14 @@ class Session:
             if self.learner.opacus is not None:
                 self.learner.opacus.begin(thread.node.incarnation, thread.state.own_steps)
                 self.learner.contract.steps.listeners.insert(0, self.learner.opacus)
+        if (rounds := self.rounds) is not None:
+            self.learner.compare_option(ROUNDS, rounds.terms)
+            plan = Plan(1, rounds.steps, is_by_steps=True, is_in_rounds=True)
+            try:
+                self.begin_run(plan, rounds.members)
+            except BaseException:  # the program has no swarm yet that it could close
+                self.close("error", sync=False)
+                raise
 
     def _ended_elsewhere(self) -> tuple[int, ...]:
         """Return the keys of this member's folds that had state directories of their own."""
@@ -128,12 +137,15 @@ class Session:
         ended = (one for one in others if one.has_ended and one.member == self._member)
         return tuple(key for one in ended for key in one.experiment.keys)
 
-    def _make_loop(self, thread: NodeThread) -> Loop:
-        parts = self.model, thread, self.learner, self.runtime.on_steps, self.checked
-        if self.share is None:
-            return GossipLoop(*parts, choice=self.choice, quiet=self.quiet)
-        leave = partial(self.close, "error", sync=False)
-        return LockstepLoop(*parts, share=self.share, leave=leave, quiet=self.quiet)
+    def _loop_of_run(self, counter: Counter) -> Loop:
+        from p2pfl.loop.run.loop import EpochsLoop
+
+        parts = counter, self.started(), self.learner, self.runtime.on_steps
+        if self.rounds is None:
+            return EpochsLoop(*parts)
+        from p2pfl.loop.run.rounds import RoundsLoop  # it needs torch
+
+        return RoundsLoop(*parts, self.rounds, partial(self.close, "error", sync=False))
 
     def begin_run(
         self,
@@ -156,30 +168,31 @@ class Session:
 
         thread, gossip, learner = self.started(), self.loop, self.learner
         call = f"swarm.{plan.unit}"
+        if self.rounds is not None and not plan.is_in_rounds:
+            raise ConfigError(f"{call} does not go in rounds; give it wait_for= for members=")
         if isinstance(gossip, EpochsLoop):
             raise ConfigError(
                 f"swarm.{gossip.run.plan.unit} was called before; call p2pfl.join again for a "
                 "next run"
             )
-        if not isinstance(gossip, GossipLoop):
-            raise ConfigError(f"{call} is not for a lockstep; give it wait_for= for members=")
+        assert isinstance(gossip, GossipLoop)
         if self.choice is not None:
             raise ConfigError(f"{call} has one result, the sealed model; leave out result=")
         by_step = [Scheduler(one, "each_step", call) for one in as_list(each_step)]
         by_epoch = [Scheduler(one, "each_epoch", call) for one in as_list(each_epoch)]
         wait_for = members_for(thread.node.config, wait_for)
         if self._origin.run:  # members that a relay connects hear of no experiment
-            learner.compare_run(self._origin.run)
+            learner.compare_option(RUN, self._origin.run)
         gossip.settle()
         run = begin_run(thread, learner, plan, loader, 1 if self.runtime.is_alone else wait_for)
         lifecycle = Lifecycle(self.model, thread, learner, run, self.checked, quiet=self.quiet)
         schedules, notes = Schedules(plan, by_step, by_epoch), StepNotes(thread, learner, run)
         self.counter = Counter(lifecycle, learner, schedules, notes)
-        self.loop = EpochsLoop(self.counter, thread, learner, self.runtime.on_steps)
+        self.loop = self._loop_of_run(self.counter)
         if not run.saved_run:  # a checkpoint of this run must not have an earlier one's score
             self.counter.note("best", ())
         self.loop.begin()
-        self.together = Together(self.counter, thread)
+        self.together = None if self.rounds else Together(self.counter, thread)
         self._origin.on_run(is_resumed=run.is_resumed)
         follow_opacus(learner, lifecycle, thread.state.own_steps)
         return self.counter

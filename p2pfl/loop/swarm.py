@@ -22,7 +22,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.sequel import Earlier
 from p2pfl.loop.background.start import LoopStart
 from p2pfl.loop.failures import cause_of, new_error, standing_errors
-from p2pfl.loop.lockstep.lockstep import Share
+from p2pfl.loop.run.round_options import RoundOptions
 from p2pfl.loop.session import Session
 from p2pfl.ports import Evaluation
 
@@ -49,10 +49,10 @@ class Swarm:
         start: Callable[[LoopLearner, Earlier | None, tuple[int, ...]], LoopStart] = LoopStart,
         result: str | None = None,
         classes: int = 0,
-        share: Share | None = None,
+        share: RoundOptions | None = None,
     ) -> None:
         self._session = Session(
-            connect, model, identity, quiet=quiet, start=start, result=result, share=share
+            connect, model, identity, quiet=quiet, start=start, result=result, rounds=share
         )
         self._chance = 1 / classes if classes else None
 
@@ -78,7 +78,7 @@ class Swarm:
 
     @property
     def is_over(self) -> bool:
-        """Whether the `epochs` or a lockstep take no further steps; never without either."""
+        """Whether the run takes no further steps; never in gossip."""
         return self._session.thread is not None and self._session.loop.is_over
 
     @property
@@ -194,7 +194,7 @@ class Swarm:
     def step(self, loss: Any = None) -> None:
         """Call after `optimizer.step()`: shares what was learnt, and takes in what others learnt.
 
-        It waits only at the end of a run or of a lockstep's round, and for a member that falls so
+        It waits only at the end of a run or of a round, and for a member that falls so
         far behind that the result of `epochs` or `steps` would be partial.
 
         Args:
@@ -278,7 +278,7 @@ class Swarm:
         """Wait for a few exchanges, and put the mixed weights into the model.
 
         The model still leans towards this node's data, so evaluate and save it within `mixed`.
-        With `epochs` there are no exchanges to wait for. In a lockstep it gives the model of the
+        With `epochs` there are no exchanges to wait for. In rounds it gives the model of the
         last round, and does not wait either.
 
         Returns:
@@ -296,8 +296,7 @@ class Swarm:
         """As `sync`, but give the swarm's result, for when training is over.
 
         With `epochs`, that is the model that all members end with; before the last batch, this call
-        ends the run for all. In a lockstep it waits for the last round, and the loop takes no
-        further steps.
+        ends the run for all. So it does in rounds.
 
         In gossip it is the mean of the members' models, as this node estimates it. Once some have
         stopped, the others forget what only they knew, and it is the last mean that all have
@@ -450,7 +449,7 @@ class Swarm:
     def close(self, *, sync: bool = True) -> None:
         """Save a checkpoint and leave the swarm; the model gets its `result`, unless not `sync`.
 
-        With `epochs` or in a lockstep it first waits for the sealed model. It does not after
+        With `epochs` or in rounds it first waits for the sealed model. It does not after
         Ctrl-C, or if an exception has ended the loop before its last step.
 
         Raises:

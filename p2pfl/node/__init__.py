@@ -10,7 +10,7 @@ and in the simulator. Every node builds the parts of `p2pfl/gossip`, which has t
     exchange/        partners by the topology, and the answers to all requests
     peers/           requests, discovery, probes, trust, and what peers publish
     members/         the record of members, and what operators have decided about them
-    mode.py          what differs between gossip, a run by epochs and a lockstep;
+    mode.py          what differs between gossip and a run by epochs;
                      `p2pfl/modes.py` chooses
     hooks.py         what the node asks of the features that stand on it
     status.py        the status shown to peers, users and tools

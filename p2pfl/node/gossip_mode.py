@@ -33,8 +33,6 @@ class GossipMode:
         trainer: takes the cycles.
     """
 
-    takes_exchanges = True
-
     def __init__(
         self, node: Components, inputs: ModeInputs, absences: Absence | None = None
     ) -> None:

@@ -1,4 +1,4 @@
-"""The way in which a node trains with the others: by gossip, by epochs, or in lockstep.
+"""The way in which a node trains with the others: by gossip, or by epochs.
 
 Whoever builds a node passes in the function that makes its mode; see `p2pfl/modes.py`. Only a
 script states its epochs later, so its node begins in gossip and changes its mode once
@@ -74,7 +74,6 @@ class Mode(Protocol):
         capabilities: the bits that the node announces for this mode.
         handlers: answer the requests that only this mode knows.
         loops: run beside `train` for as long as the node does, by the names of their tasks.
-        takes_exchanges: whether peers may mix their models with this node's.
         spending: schedules the steps of a private node; None without privacy.
         absences: keeps what absent members have taught; only gossip with kept models has it.
     """
@@ -82,7 +81,6 @@ class Mode(Protocol):
     capabilities: int
     handlers: Handlers
     loops: Mapping[str, Routine]
-    takes_exchanges: bool
     spending: Spending | None
     absences: Absence | None
 

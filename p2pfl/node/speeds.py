@@ -21,7 +21,7 @@ from p2pfl.core.exchange.step_counts import BREAK_S, SLOW_SHARE, StepCounts
 from p2pfl.core.results.node_state import KnownMember
 from p2pfl.core.update.rest import QUIET_S
 from p2pfl.core.wire import Value
-from p2pfl.core.wire.capabilities import COMMON_END
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.gossip.rules.exchange.outvoting import SLOWER_MAX, TOO_LITTLE, Outvoting, are_alike
 from p2pfl.node import weighting
 
@@ -235,7 +235,7 @@ class Speeds:
 
     @property
     def _is_gossiping(self) -> bool:
-        return self._node.mode.takes_exchanges and self._node.learner.plan is None
+        return self._node.learner.plan is None
 
     def _gossiping_peers(self) -> list[str]:
         """Return the peers whose steps reach this node's model, at a rate that counts."""
@@ -243,7 +243,9 @@ class Speeds:
             return []
         node = self._node
         idle = node.state.rule.schedule.idle_peers
-        gossiping = node.peers.lacking(node.rpc.mixing(tuple(node.peers.trainers())), COMMON_END)
+        gossiping = node.peers.lacking(
+            node.rpc.mixing(tuple(node.peers.trainers())), Capability.UPDATES
+        )
         return [peer for peer in gossiping if peer not in idle]
 
     def _slow_warning(self, slow: set[str]) -> str:

@@ -63,7 +63,7 @@ def _state_in_company(node: Components) -> str:
     overdue_s = max(_OVERDUE_S, _OVERDUE_CYCLES * node.state.cycle_s)
     if node.clock() - node.progress.last_cycle_at > overdue_s:
         return member_status.IDLE
-    is_failing = node.mode.takes_exchanges and node.recorder.failing_s > overdue_s
+    is_failing = node.recorder.failing_s > overdue_s
     return member_status.NOT_MIXING if is_failing else "training"
 
 

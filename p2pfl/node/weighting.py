@@ -47,14 +47,14 @@ class WeightingRider:
 
 def warnings(node: Components) -> Iterator[str]:
     """Say where `rows` does not hold as this node has asked, or holds although it has not."""
-    if not node.mode.takes_exchanges:
+    if _is_in_rounds(node):
         return
     masses = node.masses
     if masses.rules.own is WeightingRule.ROWS and masses.now.dissenters:
         yield (
             f'train.weighting = "rows" does not hold beside {names(node, masses.now.dissenters)}, '
             'so "linear" is used; every member needs "rows", without privacy, robust mode or '
-            "lockstep"
+            "rounds"
         )
     if masses.rule is not WeightingRule.ROWS:
         return
@@ -115,14 +115,18 @@ def _stakes(node: Components) -> dict[str, Stake]:
     rows = {peer: claim.samples for peer, claim in node.peers.trainers().items()}
     if node.learner.has_data and not node.learner.awaits_data:
         rows[node.id] = node.learner.samples if node.config.tells_samples else 0
-    if not node.mode.takes_exchanges:
-        return dict.fromkeys(rows, Stake(WeightingRule.LOCKSTEP, 0))
+    if _is_in_rounds(node):
+        return dict.fromkeys(rows, Stake(WeightingRule.ROUNDS, 0))
     asked = masses.rules.of_members() | {node.id: masses.rules.own}
     common = masses.rule if masses.are_in_force else WeightingRule.LINEAR
     return {
         member: Stake(common if asked[member] in POWERS else asked[member], count)
         for member, count in rows.items()
     }
+
+
+def _is_in_rounds(node: Components) -> bool:
+    return node.learner.plan is not None and node.learner.plan.is_in_rounds
 
 
 def names(node: Components, members: Iterable[str]) -> str:

@@ -188,7 +188,7 @@ def _seal_of(saved: SavedModel, path: Path) -> Seal:
     if SEAL not in saved.about:
         then = "try again" if saved.chosen else "export the model again"
         if LOOP_STARTS in (saved.chosen.saved.learner if saved.chosen else saved.arrays):
-            how = "a loop seals when its run ends: train in `swarm.epochs(...)`, or in lockstep"
+            how = "a loop seals when its run ends: train in `swarm.epochs(...)`, or in rounds"
         else:
             how = "run `p2pfl node` of 0.4 or later with --members N at all N sites until they end"
         raise ConfigError(

@@ -13,7 +13,7 @@ from p2pfl.core.results.seal import WEIGHTING
 from p2pfl.report.notation import names
 from p2pfl.report.sites import Missing, Site
 
-_ALIKE = {WeightingRule.EQUAL, WeightingRule.FULL, WeightingRule.LOCKSTEP}
+_ALIKE = {WeightingRule.EQUAL, WeightingRule.FULL, WeightingRule.ROUNDS}
 
 
 @dataclass(frozen=True)

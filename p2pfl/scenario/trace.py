@@ -151,7 +151,7 @@ class Trace:
         stalls: (n,) longest pause between two cycles while up, in seconds.
         steps: local steps taken by all nodes together.
         exchanges: (k, 3) the time at which each exchange ended, and the indices of its caller and
-            of its peer. By epochs and in lockstep, each answered call for updates is one.
+            of its peer. By epochs, each answered call for updates is one.
         links: the pairs of indices among these; a sample of 4,000 if there are more.
         planned_links: the pairs that are neighbours in one of the topologies, if all are present.
         start_links: the pairs of real nodes that exchanged before the run's time began.

@@ -6,7 +6,7 @@ here. The learner loses all of it, as on a device with one core: the next steps 
 Messages are not delayed. A real learner goes on while its node exchanges, so these charges do not
 rank two paces as real processes do.
 
-Runs by epochs and lockstep are not charged.
+Runs by epochs are not charged.
 """
 
 from __future__ import annotations

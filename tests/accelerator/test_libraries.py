@@ -15,9 +15,9 @@ from p2pfl.products.media import named
 from tests.accelerator.gpu import IS_REAL, NAME
 from tests.accelerator.test_tasks import accelerated
 from tests.learning.pytorch.test_learner import delta, learner
-from tests.loop.lockstep import RATE, loop
-from tests.loop.test_lockstep import NORTH, Slope
-from tests.loop.test_lockstep_trainers import fit_lightning, fit_transformers
+from tests.loop.rounds import RATE, loop
+from tests.loop.test_rounds import NORTH, Slope
+from tests.loop.test_rounds_trainers import fit_lightning, fit_transformers
 from tests.loop.test_swarm import LOCAL
 from tests.products.media.tiny import noise_png, tiny_image_model, tiny_text_model
 from tests.test_models import export, exported, run, tiny_gpt
@@ -96,7 +96,7 @@ def with_lightning(folder, _):
 
 
 @pytest.mark.parametrize("trainer", [with_transformers, with_lightning])
-def test_a_trainer_keeps_lockstep_with_a_cpu(trainer, loops, device, tmp_path, monkeypatch):
+def test_a_trainer_goes_in_rounds_with_a_cpu(trainer, loops, device, tmp_path, monkeypatch):
     fit = trainer(tmp_path, monkeypatch)
     with device.counting() as usage:
         (model, _), peer = loops.together(a=fit, b=loop(NORTH, model=Slope))

@@ -15,8 +15,8 @@ from p2pfl.loop.background.learner import LoopLearner
 from tests.accelerator.gpu import IS_REAL, NAME
 from tests.core.world import gossip_state
 from tests.learning.pytorch.test_learner import X, Y
-from tests.loop.lockstep import Point, assert_one_model, loop
 from tests.loop.programs import Loops, join, meet
+from tests.loop.rounds import Point, assert_one_model, loop
 
 
 def linear(device="cpu", base=()):
@@ -85,7 +85,7 @@ def test_a_momentum_of_16_bits_is_widened_on_the_device(device):
     np.testing.assert_array_equal(weights.read(), before - momentum / 2)
 
 
-def test_a_lockstep_with_a_cpu_gives_one_model_and_shares_moments():
+def test_rounds_with_a_cpu_give_one_model_and_share_moments():
     def outcomes(device):
         options = {"optimizer": lambda values: torch.optim.Adam(values, 0.05), "round_steps": 1}
         return Loops().together(

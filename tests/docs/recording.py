@@ -12,7 +12,6 @@ from p2pfl.core.results.seal import Fact
 from p2pfl.core.wire import wire
 from p2pfl.learning.private.private import Mechanism
 from p2pfl.learning.task.factory import build_learner
-from p2pfl.lockstep.rules.notes import unpack_note
 from p2pfl.products.tables.analytics.findings import Findings
 from p2pfl.products.tables.task.task import TableTask
 from p2pfl.sim.network import Network
@@ -64,7 +63,7 @@ def record(monkeypatch, name):
 
 def told(packets):
     """The fields that are neither empty nor 0 in some packet, as `Class.field` or `kind.name`."""
-    found, documents, notes = set(), {}, set()
+    found, documents = set(), {}
     me = packets[0].sender
     for packet in packets:
         found |= {*_filled(packet, me), *(f"extension.{name}" for name in packet.extensions)}
@@ -76,14 +75,11 @@ def told(packets):
             if piece.author == packet.sender:
                 data = documents.setdefault((piece.name, piece.version, piece.size), bytearray())
                 data[piece.start : piece.start + len(piece.data)] = piece.data
-        notes |= {note.data for note in getattr(packet.body, "notes", ())}
     for (name, _, size), data in documents.items():
         found.add(f"document.{name}")
         if 0 < size == len(data):
             parse = Findings.unpack if name == "findings" else KINDS[name].parse
             found.update(_filled(parse(bytes(data)), me))
-    for note in notes:
-        found.update(_filled(unpack_note(note), me))
     return found
 
 

@@ -32,7 +32,6 @@ ROWS = claim(
     "number of training rows",
     "number of rows",
     """
-        RoundNote: rows
         Packet: samples
         Receipt: rows
         Site: rows
@@ -55,12 +54,9 @@ CLAIMS = [
         Model: payload
         ModelReply: payload
         Proposal: shift
-        RoundSync: payload
-        RoundSynced: payload
         ShareUpdates: payload
         SharedUpdates: payload
         status: distance sketch
-        RoundNote: loaded loaded_mark
         extension: first present
         """,
     ),
@@ -71,11 +67,9 @@ CLAIMS = [
         "name, address",
         """
         Findings: site
-        RoundNote: name
         Packet: address name
         Receipt: name
         Rumour: addresses
-        RoundSeat: name
         Site: name
         Statement: name
         Summary: site
@@ -115,7 +109,7 @@ CLAIMS = [
     claim(
         "steps that it plans",
         "steps that it plans",
-        "RoundNote: steps RoundSeat: steps RoundUpdate: steps fact: short steps status: epochs",
+        "fact: short steps status: epochs",
     ),
     claim(
         "privacy budget",
@@ -133,11 +127,11 @@ CLAIMS = [
         """,
     ),
     claim("number of test rows", "held-out rows", "Receipt: test_rows"),
-    claim("optimizer", "optimizer", "RoundNote: optimizer status: optimizer"),
+    claim("optimizer", "optimizer", "status: optimizer"),
     claim(
         "learning rate",
         "its learning rate and",
-        "RoundUpdate: rates extension: rate swarm_rate status: learning_rate peak_rate peak_steps",
+        "extension: rate swarm_rate status: learning_rate peak_rate peak_steps",
     ),
     claim("rows of each class", "rows of each class", "extension: classes away teacher"),
     claim("has decayed", "has decayed", "extension: idle level"),
@@ -148,7 +142,6 @@ CLAIMS = [
         "description of the model",
         """
         CategorySummary: kind levels name
-        RoundNote: settings
         NumberSummary: kind name
         Offer: spec
         Refused: description
@@ -192,40 +185,27 @@ PROTOCOL = names("""
     Model: age
     ModelReply: age seq
     NodeStatus: ago_s incarnation node values version
-    RoundNote: adds averages_edits can_fall_back candidate fallback_round has_left incarnation
-    RoundNote: is_done
-        is_sealed members node offer place plan position receipt round_steps run serial wants
-    NoteVersion: node version
     Offer: generation is_pinned names_all sites version
-    Offset: digest start
     Packet: body capabilities digests extensions floor incarnation layout recipient refutation
         revocations rumours sender statuses swarm
     Piece: age_s author data name proof size start version
-    RoundPlan: rounds run seats
-    Position: age base missed model round terms
     Probe: target
     Proposal: base candidate drafts shift_at
     Pull: codec part
     QueryOutcome: seq
     Receipt: candidate facts model node proof
     Refused: detail reason
-    RoundSync: at count notes versions wants
-    RoundSynced: at notes versions wants
     Route: site via
     Rumour: incarnation node refutation status
     Seal: candidate receipts
-    RoundSeat: node
     ShareUpdates: most_bytes
     SignedDigest: age digest incarnation node proof seq
-    SignedNote: data proof
     Site: node
     Statement: answer ending generation has_data is_urgent layout members met proposal result run
         wants collection estimate leans takes_offers offer
     Summary: is_withheld version
     Sync: digest inventory pieces compressed
     Synced: digest inventory pieces compressed
-    Term: seat update
-    RoundUpdate: digest nbytes sets_pace
     document: ends findings run
     extension: degree directory experiment mean origin reach run trainers values wait
     status: age clock_ms has_lost_start moment

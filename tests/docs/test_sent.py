@@ -14,7 +14,6 @@ import pytest
 from p2pfl.build.options import config_from_options
 from p2pfl.core.results.seal import Receipt
 from p2pfl.core.wire.messages import Body, Packet
-from p2pfl.lockstep.rules.notes import RoundNote
 from p2pfl.node.status import FIELDS
 from p2pfl.products.study.approval import write_node_files
 from p2pfl.products.tables.analytics.findings import Findings
@@ -98,7 +97,7 @@ RUNS = {
     "task by epochs": partial(task_study, code=f"{TASK}epochs = 40\n"),
     "loop": loops,
     "loop by epochs": partial(loops, train_with=by_epochs),
-    "lockstep": partial(loops, members=2, steps=150),
+    "rounds": partial(loops, members=2, steps=150),
 }
 
 
@@ -121,7 +120,7 @@ def test_all_that_a_node_sends_has_its_words_also_on_the_screen(tmp_path, packet
 
 
 def test_so_has_every_field_that_those_runs_leave_empty():
-    kinds = Packet, Statement, Receipt, RoundNote, *get_args(Body)
+    kinds = Packet, Statement, Receipt, *get_args(Body)
     declared = {f"{kind.__name__}.{one.name}" for kind in kinds for one in fields(kind)}
     declared |= {f"status.{key}" for key in FIELDS}
     declared |= {
@@ -136,7 +135,7 @@ def test_the_manual_has_those_words():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("run", [tasks, loops, RUNS["lockstep"]])
+@pytest.mark.parametrize("run", [tasks, loops, RUNS["rounds"]])
 @pytest.mark.parametrize("options", [{}, EQUAL])
 def test_with_equal_weighting_no_packet_has_the_training_rows(tmp_path, packets, run, options):
     run(tmp_path, **options)

@@ -213,7 +213,7 @@ def test_a_late_member_freezes_only_once_its_steps_can_be_clipped(unseen_steps, 
     assert any("BatchNorm is not frozen" in one for one in a.warnings) == refuses
 
 
-@pytest.mark.parametrize("mode", [{}, {"members": 2, "steps": 170}], ids=["gossip", "lockstep"])
+@pytest.mark.parametrize("mode", [{}, {"members": 2, "steps": 170}], ids=["gossip", "rounds"])
 @pytest.mark.parametrize("level", [0, 1])
 def test_modes_that_freeze_nothing_warn_of_different_statistics(mode, level, caplog):
     def program(site):

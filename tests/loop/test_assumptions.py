@@ -18,14 +18,14 @@ from p2pfl.errors import TaskError
 from p2pfl.sim.threads import sleep
 from tests.loop import habits
 from tests.loop.habits import ITEMS, LABELS, RATE, Run
-from tests.loop.lockstep import loop
 from tests.loop.programs import join, meet, polling, virtually
+from tests.loop.rounds import loop, near
 from tests.loop.test_contract import callback_of, lightning_net, lightning_trainer
-from tests.loop.test_lockstep import EAST, Slope
+from tests.loop.test_rounds import EAST, Slope
 
 pytestmark = pytest.mark.slow
-LOCKSTEP = {"members": 2, "steps": 100}
-both_modes = pytest.mark.parametrize("options", [{}, LOCKSTEP], ids=["gossip", "lockstep"])
+ROUNDS = {"members": 2, "steps": 100}
+both_modes = pytest.mark.parametrize("options", [{}, ROUNDS], ids=["gossip", "rounds"])
 
 
 def alone(loops, run=None, **options):
@@ -136,7 +136,7 @@ def fixes_a_bias(run):
     run.model[1].bias = bias.detach()
 
 
-@pytest.mark.parametrize("options", [{}, LOCKSTEP | {"members": 1}])
+@pytest.mark.parametrize("options", [{}, ROUNDS | {"members": 1}])
 @pytest.mark.parametrize(
     ("habit", "text"),
     [
@@ -249,7 +249,7 @@ def with_habit(habit, run):
     return run
 
 
-@pytest.mark.parametrize("options", [{}, LOCKSTEP | {"members": 1}])
+@pytest.mark.parametrize("options", [{}, ROUNDS | {"members": 1}])
 @pytest.mark.parametrize("habit", [is_schedule_free, computes_a_weight])
 @virtually
 def test_a_lone_loop_may_do_what_only_mixing_would_spoil(loops, options, habit):
@@ -274,10 +274,10 @@ def test_it_is_refused_when_the_first_peer_comes_and_keeps_its_training(loops, h
     assert run.accuracy() > 0.9
 
 
-def test_a_lockstep_refuses_a_schedule_free_optimizer_before_it_trains(tmp_path):
+def test_rounds_refuse_a_schedule_free_optimizer_before_they_train(tmp_path):
     is_schedule_free(run := Run())
     with pytest.raises(TaskError, match="second copy of the weights"):
-        run.join(state_dir=tmp_path, bind="127.0.0.1", mdns=False, **LOCKSTEP)
+        run.join(state_dir=tmp_path, bind="127.0.0.1", mdns=False, **ROUNDS)
 
 
 @pytest.mark.each_choice
@@ -357,8 +357,8 @@ def test_an_edit_is_averaged_while_the_steps_of_other_parameters_are_added(loops
 
     program = partial(loop, EAST, model=Slope, after_step=edit)
     first, _ = loops.together(a=program(20), b=program(8))
-    assert first.model.ballast[7].item() == pytest.approx(1)
-    assert first.model.w[0].item() == pytest.approx(28 * 0.05)
+    assert first.model.ballast[7].item() == near(1)
+    assert first.model.w[0].item() == near(28 * 0.05)
 
 
 def loading(at, steps, kind=torch.optim.Adam):
@@ -389,7 +389,7 @@ def test_weights_that_are_loaded_after_join_reach_the_result(loops, caplog, kind
 
 def test_weights_that_are_loaded_too_late_for_that_get_a_warning(loops, caplog):
     loops.together(a=partial(loading, 8, 10), b=partial(loading, 8, 10))
-    assert caplog.text.count("the result has them only roughly") == 2
+    assert caplog.text.count("load weights before join") == 2
 
 
 def test_a_bound_that_a_hook_of_the_optimizer_keeps_holds_in_the_result(loops):
@@ -400,7 +400,7 @@ def test_a_bound_that_a_hook_of_the_optimizer_keeps_holds_in_the_result(loops):
         return optimizer
 
     program = loop(EAST, 5, model=Slope, optimizer=clamping)
-    assert loops.together(a=program, b=program)[0].model.w[0].item() == pytest.approx(0.2)
+    assert loops.together(a=program, b=program)[0].model.w[0].item() == near(0.2)
 
 
 class Clamping(torch.optim.Adam):
@@ -416,7 +416,8 @@ class Renamed(torch.optim.Adam):
 @pytest.mark.parametrize(("kind", "end"), [(Clamping, 0.2), (Renamed, 0.5)])
 def test_a_subclass_of_adam_is_averaged_if_it_has_a_step_of_its_own(loops, kind, end):
     program = loop(EAST, 5, model=Slope, optimizer=partial(kind, lr=0.05), add_updates=None)
-    assert loops.together(a=program, b=program)[0].model.w[0].item() == pytest.approx(end)
+    found = loops.together(a=program, b=program)[0].model.w[0].item()
+    assert found == pytest.approx(end, rel=0.041)  # an update is rounded
 
 
 def test_what_a_forward_pass_edits_inside_lightnings_step_is_averaged(loops, tmp_path):
@@ -512,10 +513,9 @@ def statuses(loops, options, **runs):
     return loops.together(**{n: partial(status_after, run, options) for n, run in runs.items()})
 
 
-@both_modes
-def test_every_member_names_a_mistyped_rate_and_shows_all_side_by_side(loops, caplog, options):
+def test_every_member_names_a_mistyped_rate_and_shows_all_side_by_side(loops, caplog):
     text = "b trains at a learning rate of 0.2 and a at 0.02"
-    for status in statuses(loops, options, a=Run(), b=Run(rate=10 * RATE)):
+    for status in statuses(loops, {}, a=Run(), b=Run(rate=10 * RATE)):
         assert text in status["warnings"][0]
         head, *rows = (line.split() for line in format_status(status).split("\n\n")[2].splitlines())
         assert head == ["training", "rate", "loss", "update"]
@@ -532,11 +532,6 @@ def test_a_schedule_that_is_out_of_step_is_no_mistake(loops, caplog, options, le
     run.after_steps.append(torch.optim.lr_scheduler.LambdaLR(run.optimizer, level).step)
     statuses(loops, options, a=Run(), b=run)
     assert "may spoil" not in caplog.text
-
-
-def test_every_member_of_a_lockstep_names_one_whose_loss_has_another_scale(loops, caplog):
-    loops.together(a=loop(EAST, model=Slope), b=loop([64.0, 0.0], model=Slope))
-    assert caplog.text.count("the updates of b are 64 times as long as those of a") == 2
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ def restore_at_stopped(loops, choice):
 
 @pytest.mark.slow
 @virtually
-def test_a_lockstep_keeps_a_denial_and_goes_on_from_a_restored_model(loops):
+def test_rounds_keep_a_denial_and_go_on_from_a_restored_model(loops):
     torch = pytest.importorskip("torch")
 
     def first_bias(own):

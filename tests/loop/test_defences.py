@@ -1,18 +1,15 @@
-"""Defences against members in lockstep and in runs by epochs; see also `test_authorship.py`."""
+"""Defences against members in runs by epochs; see also `test_authorship.py`."""
 
 import asyncio
-from dataclasses import replace
 
 import pytest
 
 from p2pfl.core.results.provenance import decode_seal
-from p2pfl.core.results.seal import pack
-from p2pfl.core.wire.messages import Probe, RoundSync
-from p2pfl.lockstep.rules.notes import unpack_note
+from p2pfl.core.wire.messages import Probe
 from tests.epochs.test_authorship import id_of, revoke
 from tests.loop.epochs import Script
-from tests.loop.lockstep import assert_one_model, loop, until_round
 from tests.loop.programs import Loops
+from tests.loop.rounds import assert_one_model, loop, until_round
 
 
 @pytest.fixture
@@ -41,7 +38,7 @@ def faults_at(loops, name):
     return loops.host(name).node.recorder.counters.by_peer
 
 
-@pytest.mark.parametrize("mode", ["epochs", "lockstep"])
+@pytest.mark.parametrize("mode", ["epochs", "rounds"])
 @pytest.mark.slow
 def test_a_flood_is_refused_and_the_run_ends(loops, mode):
     async def flood():
@@ -55,7 +52,7 @@ def test_a_flood_is_refused_and_the_run_ends(loops, mode):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["epochs", "lockstep"])
+@pytest.mark.parametrize("mode", ["epochs", "rounds"])
 def test_a_receipt_without_its_sites_signature_is_in_no_seal(loops, mode):
     async def spoil():
         await asyncio.sleep(1)
@@ -71,27 +68,14 @@ def test_a_receipt_without_its_sites_signature_is_in_no_seal(loops, mode):
     assert "c" not in decode_seal(sealed.record).signers.values()
 
 
-@pytest.mark.slow
-def test_in_lockstep_a_note_that_was_changed_on_its_way_is_refused(loops):
-    async def forge():
-        await until_round(loops.host("c"), 2)
-        c, b = loops.host("c").node, id_of(loops, "b")
-        signed = c.lockstep.links.board.news_for(c.id, ())[b]
-        forged = replace(signed, data=pack(replace(unpack_note(signed.data), serial=10_000)))
-        await c.rpc.call(id_of(loops, "a"), RoundSync((), (forged,), (), 0, None, None), 1)
-        assert faults_at(loops, "a") == {c.id: {"malformed": 1}}
-
-    assert_one_model(three(loops, "lockstep", forge))
-
-
-def test_in_lockstep_a_revoked_member_is_not_stood_in_for(loops):
+def test_rounds_end_without_a_revoked_member(loops):
     async def exclude():
-        await until_round(loops.host("a"), 3)
+        await until_round(loops.host("a"), 3, round_steps=2)
         revoke(loops, "c", at="a")
-        await until_round(loops.host("b"), 12)
-        assert abs(loops.host("b").node.state.x[1]) < 1  # only c has pulled that value from 0
+        await asyncio.sleep(3)
         loops.world.kill(loops.host("c"))
 
-    a, b, _ = three(loops, "lockstep", exclude)
+    a, b, _ = three(loops, "rounds", exclude)
     assert_one_model([a, b])
     assert a.signers == ["a", "b"]
+    assert a.seal.is_partial

@@ -41,9 +41,7 @@ def test_every_habit_is_drawn():
 
 @pytest.mark.slow
 @pytest.mark.each_choice
-@pytest.mark.parametrize(
-    "options", [{}, {"members": 3, "steps": STEPS}], ids=["gossip", "lockstep"]
-)
+@pytest.mark.parametrize("options", [{}, {"members": 3, "steps": STEPS}], ids=["gossip", "rounds"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_members_end_about_as_well_as_a_plain_loop_with_their_habits(caplog, seed, options):
     habits, loops = drawn(seed), Loops(seed)

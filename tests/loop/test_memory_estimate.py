@@ -30,24 +30,14 @@ def needed_copies(tmp_path, monkeypatch):
     return needed
 
 
-def test_a_lockstep_counts_the_moments_of_its_optimizer(needed_copies):
-    adam, sgd = (
-        needed_copies(one, members=2, steps=9) for one in (torch.optim.Adam, torch.optim.SGD)
-    )
-    assert adam == pytest.approx(sgd + 2)
-
-
 def test_a_loop_in_16_bits_needs_more_since_it_cannot_lend_its_model(needed_copies):
     assert needed_copies(torch.optim.SGD, torch.bfloat16) > needed_copies(torch.optim.SGD)
 
 
-@pytest.mark.parametrize(("options", "copies"), [({}, 1 + 4), ({"members": 2, "steps": 9}, 1)])
-def test_moments_in_bfloat16_count_again_where_checkpoints_copy_them(
-    needed_copies, options, copies
-):
+def test_moments_in_bfloat16_count_again_since_checkpoints_copy_them(needed_copies):
     kinds = torch.optim.Adam, torch.optim.SGD
-    adam, sgd = (needed_copies(one, torch.bfloat16, **options) for one in kinds)
-    assert adam == pytest.approx(sgd + copies, abs=0.05)
+    adam, sgd = (needed_copies(one, torch.bfloat16) for one in kinds)
+    assert adam == pytest.approx(sgd + 1 + 4, abs=0.05)
 
 
 def test_a_loop_has_gradients_even_if_it_shows_no_optimizer(needed_copies):

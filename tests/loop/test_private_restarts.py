@@ -60,12 +60,12 @@ def test_opacus_goes_on_with_the_moments_that_fit_its_optimizer(first, second):
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-@pytest.mark.parametrize("mode", ["epochs", "gossip", "lockstep"])
+@pytest.mark.parametrize("mode", ["epochs", "gossip", "rounds"])
 def test_the_accountant_gets_the_steps_that_it_lacks(
     mode, is_restored, join_with, tmp_path, caplog
 ):
     member = Member("a", "hooks", tmp_path)
-    join_with(**{"members": 1, "steps": 5} if mode == "lockstep" else {})
+    join_with(**{"members": 1, "steps": 5} if mode == "rounds" else {})
 
     def start(history):
         with member.join() as swarm:

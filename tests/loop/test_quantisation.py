@@ -26,7 +26,7 @@ def prepared():
 def train(x, mode):
     model = prepared()
     optimizer = torch.optim.SGD(model.parameters(), 0.2)
-    options = {"members": 2, "steps": 40} if mode == "lockstep" else {}
+    options = {"members": 2, "steps": 40} if mode == "rounds" else {}
     with join(model, optimizer, **options) as swarm:
         if mode == "gossip":
             meet(swarm)
@@ -49,7 +49,7 @@ def calibrated_buffers(model):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["epochs", "gossip", "lockstep"])
+@pytest.mark.parametrize("mode", ["epochs", "gossip", "rounds"])
 def test_it_trains_and_equal_batches_make_the_observers_equal(mode, caplog):
     torch.manual_seed(0)
     a, b = Loops().together(a=lambda: train(X[0], mode), b=lambda: train(X[1], mode))

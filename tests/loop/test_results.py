@@ -12,7 +12,7 @@ from p2pfl.absence import shared_model
 from p2pfl.build import config_from_options
 from p2pfl.sim.threads import sleep
 from p2pfl.storage.kept_models import choose_model, list_models
-from tests.loop import lockstep
+from tests.loop import rounds
 from tests.loop.programs import meet, polling, virtually
 from tests.loop.test_swarm import LOCAL, Loop
 from tests.loop.test_swarm import join as join
@@ -276,11 +276,11 @@ def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_
 
 
 @pytest.mark.slow
-def test_after_a_lockstep_a_loop_that_gossips_ends_with_what_an_export_gives(loops):
+def test_after_rounds_a_loop_that_gossips_ends_with_what_an_export_gives(loops):
     def both_in_turn():
-        outcome = lockstep.loop([1.0, 0.0])()
+        outcome = rounds.loop([1.0, 0.0])()
         sealed, model = outcome.weights, outcome.model
-        with lockstep.join(model, resume=True) as swarm:
+        with rounds.join(model, resume=True) as swarm:
             for _ in range(20):
                 model.w.data += 1
                 swarm.step()

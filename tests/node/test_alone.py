@@ -9,7 +9,7 @@ import pytest
 GOSSIP = """
 import asyncio, sys
 
-for hidden in ("results.seals", "lockstep", "products"):
+for hidden in ("results.seals", "products"):
     sys.modules[f"p2pfl.{hidden}"] = None  # importing it now fails
 
 from tests.node.sites import start_host
@@ -28,7 +28,7 @@ print(abs(swarm.vectors() - targets(4).mean(axis=0)).max())
 
 
 @pytest.mark.slow
-def test_nodes_gossip_with_seals_lockstep_and_sums_hidden():
+def test_nodes_gossip_with_seals_and_sums_hidden():
     root = Path(__file__).parents[2]
     distance = subprocess.check_output([sys.executable, "-c", GOSSIP], cwd=root, text=True)
     assert float(distance) < 1e-3

@@ -68,6 +68,16 @@ async def test_an_outdated_node_is_left_out_and_named_once(swarm, caplog, capabi
 
 
 @virtual
+async def test_a_lockstep_of_0_19_is_told_to_upgrade(swarm):
+    ours, old = swarm.start_all_averaging(targets(2))
+    old.rpc.announced |= Capability.LOCKSTEP.value
+    await asyncio.sleep(30)
+    assert old.id in ours.incompatible.outdated
+    (told,) = old.incompatible.others.values()
+    assert "p2pfl on this device must be upgraded to 0.20 or later to train with" in told.text
+
+
+@virtual
 async def test_an_outdated_node_without_a_status_that_calls_by_address_gets_no_weights(swarm):
     points = targets(2)
     ours = swarm.start_averaging("a1", points[0], discovery=ManualDiscovery())

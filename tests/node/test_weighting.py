@@ -106,7 +106,7 @@ async def test_no_share_is_guessed_for_a_small_member_that_states_no_rule(swarm,
 
 
 @pytest.mark.slow
-def test_a_lockstep_refuses_rows():
+def test_rounds_refuse_rows():
     torch = pytest.importorskip("torch")
     model = torch.nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)

@@ -426,7 +426,7 @@ def test_a_loop_that_gossips_is_told_how_a_loop_gets_a_seal(tmp_path):
     options = {"state_dir": str(tmp_path), "mdns": False, "bind": "127.0.0.1", "quiet": True}
     with join("kitchen", np.zeros(2), **options) as swarm:
         swarm.mix(np.ones(2))
-    assert "train in `swarm.epochs(...)`, or in lockstep" in refusal("report", tmp_path)
+    assert "train in `swarm.epochs(...)`, or in rounds" in refusal("report", tmp_path)
 
 
 @pytest.mark.parametrize("name", ["model.safetensors", "model.npz"])

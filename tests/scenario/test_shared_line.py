@@ -13,7 +13,7 @@ from p2pfl.testing import Swarm
 from tests.scenario.test_programs import EXACT, ended
 
 
-def in_lockstep(rank, world_size):
+def in_rounds(rank, world_size):
     torch = pytest.importorskip("torch")
     model = torch.nn.Linear(100, 50)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -32,7 +32,7 @@ def gossips(rank, world_size, steps):
 
 @pytest.mark.slow
 def test_a_thin_line_sets_the_time_of_all_that_is_sent():
-    trace = ended(in_lockstep, nodes=3, network={"shared_bytes_per_s": 20e3}).trace
+    trace = ended(in_rounds, nodes=3, network={"shared_bytes_per_s": 20e3}).trace
     assert figures(trace)["end_s"] >= trace.sent[-1].sum() / 20e3 * 0.95
     assert summary(trace, "")["limited_by"] == "line"
 

@@ -117,4 +117,4 @@ def test_a_run_by_epochs_is_not_charged(tmp_path):
     free.run()
     dear.run()
     assert free.trace.event_hash == dear.trace.event_hash
-    assert "compute.overhead does nothing in a run by epochs or in lockstep" in dear.trace.notes
+    assert "compute.overhead does nothing in a run by epochs" in dear.trace.notes

@@ -1,6 +1,6 @@
 """Prints hashes of all that happens in seeded runs, to show that a change keeps the behaviour.
 
-    python -m tests.sim.trace > before.txt          # or some runs: seal:3 lockstep:0
+    python -m tests.sim.trace > before.txt          # or some runs: seal:3 rounds:0
     python -m tests.sim.trace | diff before.txt -   # after the change
 
 The hashes depend on the numerical libraries, so they are compared on one machine and never kept.
@@ -24,10 +24,10 @@ from tests.products.sums.test_service import crashing
 from tests.sim import loop_fuzz, seal_fuzz, site_fuzz, swarm_fuzz
 
 
-def play_lockstep(seed):
-    from tests.loop import lockstep_fuzz  # only this play needs torch
+def play_rounds(seed):
+    from tests.loop import rounds_fuzz  # only this play needs torch
 
-    lockstep_fuzz.play(seed)
+    rounds_fuzz.play(seed)
 
 
 PLAYS = {
@@ -35,7 +35,7 @@ PLAYS = {
     "sites": site_fuzz.play,
     "loops": loop_fuzz.play,
     "swarm": lambda seed: swarm_fuzz.play(swarm_fuzz.scenario_of(seed)),
-    "lockstep": play_lockstep,
+    "rounds": play_rounds,
     "sums": lambda seed: crashing(4, seed),
 }
 SEEDS = range(3)

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfl.core.replication.blobs import Blobs, Need
+from p2pfl.core.replication.blobs import Blobs
 from p2pfl.core.results.seal import model_digest
 from p2pfl.machine import device
 from p2pfl.runtime.work import frozen_copy
@@ -38,7 +38,7 @@ async def test_a_model_is_copied_hashed_and_received_without_staying_in_memory(t
     assert resident_kb(tmp_path) == [0]
     digest = model_digest("layout", frozen)
     blobs = Blobs("layout", scratch)
-    blobs.want({digest: Need(NBYTES, "")}, ())
+    blobs.want({digest: NBYTES}, ())
     assert blobs.take(digest, 0, weights.view(np.uint8))
     assert resident_kb(tmp_path) == [0, 0]
     assert np.array_equal(blobs.get(digest).view(np.float32), weights)

@@ -26,7 +26,8 @@ class WeightingRule(StrEnum):
     """It applies its updates in full, and tells peers no count."""
     FULL = "full"
     """It applies its updates in full, but tells its count, as with `train.momentum = 0`."""
-    LOCKSTEP = "lockstep"
+    ROUNDS = "lockstep"
+    """All members of a run in rounds count equally; seals store it under this name."""
     UNKNOWN = "unknown"
     """It has not stated its rule yet, or one of a later release."""
 

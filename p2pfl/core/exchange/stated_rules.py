@@ -84,8 +84,6 @@ class StatedRules:
                 if peers.supports(peer, Capability.MASS_BY_ROWS)
                 else WeightingRule.ROOT
             )
-        if peers.supports(peer, Capability.LOCKSTEP) and peers.has_data(peer):
-            return WeightingRule.LOCKSTEP
         if not peers.claim_of(peer).samples:
             return WeightingRule.EQUAL
         stated = self._stated_by(peer).get(_SENDER, WeightingRule.UNKNOWN)

@@ -42,7 +42,7 @@ def spread(layout: Layout, common: Vector, offset: Vector) -> float:
 
 
 class StatisticsWatch:
-    """Notices different statistics in gossip and lockstep, which keep averaging them.
+    """Notices different statistics in gossip and in rounds, which keep averaging them.
 
     There a member's own batches pull the statistics away, and its peers pull them back. So the part
     of its own movement that does not last shows how far its data are from theirs.

@@ -19,6 +19,7 @@ from p2pfl.errors import WireError
 SETTINGS_MAX = 16
 CLASSES = "classes in the loader"
 RUN = "run="
+ROUNDS = "rounds"
 _TEXT_MAX = 120
 _BYTES_MAX = 1 << 15
 _TOLERANCE = 0.03
@@ -148,7 +149,8 @@ def compare(ours: Settings, theirs: Settings) -> Verdict:
     if pair := found.get(Kind.NAMES) or found.get(Kind.OPTION):
         one, other = pair
         values = f"yours '{one.text}', theirs '{other.text[:_TEXT_MAX]}'"
-        fix = "give all members the same" if one.name == RUN else "build the model alike on both"
+        is_of_join = one.name in (RUN, ROUNDS)
+        fix = "give all members the same" if is_of_join else "build the model alike on both"
         if one.name == CLASSES:
             fix = "number all classes alike on both; if you remap the labels, give join(classes=)"
         return Verdict(False, f"other {one.name}: {values}; {fix}")

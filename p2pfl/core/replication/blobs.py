@@ -1,4 +1,4 @@
-"""The bytes of updates and models, by their digest.
+"""The bytes of models, by their digest.
 
 Parts of a blob may come from several peers. It is handed out only once its digest is right.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
 
 import numpy as np
 from blake3 import blake3
@@ -28,13 +27,6 @@ def next_part_size(size: int, seconds: float | None, most: int) -> int:
     return min(2 * size, most) if seconds < _PART_S else size
 
 
-class Need(NamedTuple):
-    """The size of a blob that is to be fetched, and the member that should have it."""
-
-    nbytes: int
-    source: str
-
-
 @dataclass(slots=True)
 class _Arriving:
     data: Bytes
@@ -48,21 +40,16 @@ class Blobs:
     Args:
         layout: its digest; it enters a blob's, so that a model's is its `seal.model_digest`.
         room: returns so many bytes for a blob that arrives.
-
-    Attributes:
-        moved_bytes: grows whenever a blob gets further than before, on its way in or out.
     """
 
     def __init__(
         self, layout: str, room: Callable[[int], Bytes] = lambda n: np.empty(n, np.uint8)
     ) -> None:
         self._room = room
-        self.moved_bytes = 0
         self._layout = layout
         self._whole: dict[bytes, Bytes] = {}
         self._arriving: dict[bytes, _Arriving] = {}
-        self._needs: Mapping[bytes, Need] = {}
-        self._furthest: dict[tuple[bytes, str], int] = {}
+        self._needs: Mapping[bytes, int] = {}
 
     def hasher(self) -> blake3:
         """Return what gives the digest of the bytes that it is fed."""
@@ -72,46 +59,29 @@ class Blobs:
         """The blob, if all of it is here."""
         return self._whole.get(digest)
 
-    def hold(self, data: Bytes, digest: bytes = b"") -> bytes:
+    def hold(self, data: Bytes) -> bytes:
         """Hold bytes, without a copy, and return their digest."""
-        if not digest:
-            hasher = self.hasher()
-            for piece in pieces(data):
-                hasher.update(piece)
-            digest = hasher.digest()
+        hasher = self.hasher()
+        for piece in pieces(data):
+            hasher.update(piece)
+        digest = hasher.digest()
         self._whole[digest] = data
         self._arriving.pop(digest, None)
         return digest
 
-    def drop(self, digest: bytes) -> None:
-        """Forget a blob whose bytes are about to change."""
-        self._whole.pop(digest, None)
-
-    def want(self, needs: Mapping[bytes, Need], kept: Collection[bytes]) -> None:
-        """Take parts of `needs` from now on, and drop all that is neither needed nor `kept`."""
+    def want(self, needs: Mapping[bytes, int], kept: Collection[bytes]) -> None:
+        """Take parts of blobs with these sizes from now on, and drop all others but `kept`."""
         self._needs = needs
         self._whole = {key: one for key, one in self._whole.items() if key in needs or key in kept}
         self._arriving = {key: one for key, one in self._arriving.items() if key in needs}
-        self._furthest = {
-            at: end for at, end in self._furthest.items() if at[0] in needs or at[0] in kept
-        }
 
-    def lacking(self) -> dict[bytes, Need]:
+    def lacking(self) -> dict[bytes, int]:
         """What is needed and not here."""
         return {key: need for key, need in self._needs.items() if key not in self._whole}
 
     def held(self, digest: bytes) -> int:
         """The bytes that have arrived of a lacking blob."""
         return self._arriving[digest].held if digest in self._arriving else 0
-
-    def give(self, digest: bytes, start: int, count: int, peer: str) -> Bytes | None:
-        """Return a view of at most `count` bytes for a peer; None if there are none."""
-        data = self._whole.get(digest)
-        if data is None or not count or start >= data.size:
-            return None
-        part = data[start : start + count]
-        self._note_progress(digest, peer, start + part.size)
-        return part
 
     def take(self, digest: bytes, start: int, part: Bytes) -> bool:
         """Keep a part if it is the next one of a lacking blob, and say whether it was.
@@ -123,7 +93,7 @@ class Blobs:
         if need is None or start != self.held(digest):
             return False
         arriving = self._arriving.pop(digest, None)
-        arriving = arriving or _Arriving(self._room(need.nbytes), self.hasher())
+        arriving = arriving or _Arriving(self._room(need), self.hasher())
         end = start + part.size
         if end > arriving.data.size:
             raise WireError(f"part ends at byte {end}, expected at most {arriving.data.size}")
@@ -131,16 +101,10 @@ class Blobs:
         page_out(arriving.data)
         arriving.hasher.update(part.data)
         arriving.held = end
-        self._note_progress(digest, "", end)
         if end < arriving.data.size:
             self._arriving[digest] = arriving
         elif arriving.hasher.digest() == digest:
             self._whole[digest] = arriving.data
         else:
-            raise WireError("the bytes of an update or a model do not have their digest")
+            raise WireError("the bytes of a model do not have their digest")
         return True
-
-    def _note_progress(self, digest: bytes, peer: str, end: int) -> None:
-        before = self._furthest.get((digest, peer), 0)
-        self._furthest[digest, peer] = max(end, before)
-        self.moved_bytes += max(end - before, 0)

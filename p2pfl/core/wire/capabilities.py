@@ -29,7 +29,7 @@ class Capability(IntFlag):
     SEALS = 1 << 5
     """Answers `CopyModel`; announced only by a node that takes part in sealing."""
     LOCKSTEP = 1 << 10
-    """Answers `RoundSync`; announced by the members of a lockstep, and by those without data."""
+    """Announced by 0.19 in its lockstep, which no longer mixes, and with `UPDATES` without data."""
     TRAINERS = 1 << 11
     """Says with its weights who has trained them; announced by a node that seals."""
     HANDS_OVER = 1 << 1
@@ -49,7 +49,7 @@ class Capability(IntFlag):
     EXPERIMENTS = 1 << 29
     """Reads the extension `experiment`; announced by nodes, but not by commands."""
     SOURCES = 1 << 21
-    """Reads the extension `sources`, and a lockstep's notes from `place` on; as `EXPERIMENTS`."""
+    """Reads the extension `sources`; as `EXPERIMENTS`."""
     PRESENT_MARK = 1 << 38
     """Reads the extension `present`; as `EXPERIMENTS`."""
     DENIALS = 1 << 26
@@ -60,7 +60,5 @@ class Capability(IntFlag):
     """Answers an exchange of low rank; announced by a node that mixes, but not in robust mode."""
 
 
-COMMON_END = Capability.UPDATES | Capability.LOCKSTEP
-"""A trainer with one of these does not gossip: it is in a run by epochs, or in a lockstep."""
 ALL = (Capability.DOCUMENTS | Capability.DIRECTORY).value
 """What every sender of this release announces. A command announces nothing else."""

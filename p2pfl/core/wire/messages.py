@@ -17,7 +17,6 @@
     Pull()                      ──►    Model(x_j)         bootstraps a new node
     Sync(inventory, pieces)     ──►    Synced(the same)   spreads documents, across layouts
     CopyModel(digest, part)     ──►    Copied(part)       moves a model that is being sealed
-    RoundSync(notes, part)      ──►    RoundSynced(same)  carries the rounds of a lockstep
     ShareUpdates(message)      ──►    SharedUpdates      carries the updates of a run by epochs
 
 A `Packet` wraps one body with the sender's identity, its ack floor and piggybacked gossip. Fields
@@ -66,10 +65,6 @@ DOCUMENTS_MAX = 256
 DOCUMENT_BYTES_MAX = 1 << 20
 COPY_VALUES_MAX = 1 << 20
 """Values of a frozen model in one message."""
-NOTES_MAX = 64
-WANTS_MAX = 32
-BLOB_PART_BYTES_MAX = 1 << 22
-"""Of a lockstep: notes that a node holds, blobs that it asks for at once, bytes in one message."""
 UPDATES_BYTES_MAX = 1 << 25
 """Of one message of a run by epochs."""
 BITMAP = packed(UNITS_MAX // 8)
@@ -350,66 +345,6 @@ class Copied:
 
 
 @frozen
-class NoteVersion:
-    """The newest note of a lockstep's member that a node holds."""
-
-    node: NodeId
-    version: Count
-
-
-@frozen
-class SignedNote:
-    """A packed `lockstep.notes.Note`, and its author's proof; that is empty in an open swarm."""
-
-    data: Annotated[bytes, packed(1 << 15)]
-    proof: Annotated[bytes, raw(0, 96)]
-
-
-@frozen
-class Offset:
-    """A place in an update or a model of a lockstep; see `replication/blobs.py`."""
-
-    digest: Annotated[bytes, raw(32)]
-    start: Count
-
-
-NoteVersions = Annotated[tuple[NoteVersion, ...], many(parsed(NoteVersion), NOTES_MAX)]
-SignedNotes = Annotated[tuple[SignedNote, ...], many(parsed(SignedNote), NOTES_MAX)]
-Offsets = Annotated[tuple[Offset, ...], many(parsed(Offset), WANTS_MAX)]
-
-
-@frozen
-class RoundSync:
-    """Request to swap the notes of a lockstep, and to fetch or give a part of a blob.
-
-    Attributes:
-        versions: of the notes that the sender holds.
-        notes: those that the receiver lacks, as far as is known.
-        wants: where the blobs end that the sender lacks.
-        count: how many bytes of one of them it asks for.
-        at, payload: a part that it gives instead.
-    """
-
-    versions: NoteVersions
-    notes: SignedNotes
-    wants: Offsets
-    count: Annotated[int, count_to(22)]
-    at: Annotated[Offset | None, optional(parsed(Offset))]
-    payload: Encoded | None
-
-
-@frozen
-class RoundSynced:
-    """Reply to `RoundSync`; it has `wants` only if the responder cannot fetch them by a call."""
-
-    versions: NoteVersions
-    notes: SignedNotes
-    wants: Offsets
-    at: Annotated[Offset | None, optional(parsed(Offset))]
-    payload: Encoded | None
-
-
-@frozen
 class ShareUpdates:
     """Request to swap the news of a run by epochs; the payload is a packed `link.Message`.
 
@@ -519,7 +454,7 @@ class Model:
     payload: Encoded | None
 
 
-Request = Exchange | QueryOutcome | Probe | Pull | Sync | CopyModel | RoundSync | ShareUpdates
+Request = Exchange | QueryOutcome | Probe | Pull | Sync | CopyModel | ShareUpdates
 Reply = (
     Flow
     | ModelReply
@@ -532,7 +467,6 @@ Reply = (
     | Model
     | Synced
     | Copied
-    | RoundSynced
     | SharedUpdates
 )
 Body = Request | Reply

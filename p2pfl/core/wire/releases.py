@@ -18,9 +18,13 @@ OUTDATED = f"it runs an older p2pfl, and {MUST_UPGRADE}"
 _OF_EVERY_NODE = (Capability.EXPERIMENTS | Capability.SOURCES).value
 
 
-def is_outdated(capabilities: int) -> bool:
-    """Whether a packet with these capabilities is from a release before `OLDEST`."""
-    return capabilities & _OF_EVERY_NODE != _OF_EVERY_NODE and capabilities != ALL
+def needed_upgrade(capabilities: int) -> str:
+    """Say what the sender of a packet with these capabilities must do to mix; empty if nothing."""
+    if capabilities & _OF_EVERY_NODE != _OF_EVERY_NODE and capabilities != ALL:
+        return MUST_UPGRADE
+    if capabilities & Capability.LOCKSTEP.value and not capabilities & Capability.UPDATES.value:
+        return "must be upgraded to 0.20 or later to train with members="
+    return ""
 
 
 def is_outdated_version(version: object) -> bool:

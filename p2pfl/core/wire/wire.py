@@ -48,7 +48,6 @@ from p2pfl.core.wire.fields import (
 )
 from p2pfl.core.wire.messages import (
     BITMAP,
-    BLOB_PART_BYTES_MAX,
     COPY_VALUES_MAX,
     SHAPES,
     STATUS_BYTES_MAX,
@@ -63,20 +62,15 @@ from p2pfl.core.wire.messages import (
     Model,
     ModelReply,
     NodeStatus,
-    NoteVersion,
-    Offset,
     Packet,
     Piece,
     Reply,
     Request,
     Revocation,
-    RoundSync,
-    RoundSynced,
     Rumour,
     SharedUpdates,
     ShareUpdates,
     SignedDigest,
-    SignedNote,
     payload_of,
 )
 from p2pfl.errors import RuleError, UnknownMessageError, VersionError, WireError
@@ -129,9 +123,6 @@ _FIELDS = {
         NodeStatus,
         Holding,
         Piece,
-        NoteVersion,
-        SignedNote,
-        Offset,
         *_KINDS.values(),
     )
 }
@@ -145,8 +136,6 @@ _WithPayload = (
     | Model
     | CopyModel
     | Copied
-    | RoundSync
-    | RoundSynced
     | ShareUpdates
     | SharedUpdates
 )
@@ -328,7 +317,7 @@ def check_finite(head: Head, data: Bytes) -> None:
 
 def _payload(kind: str, shape: Any) -> Encoded | None:
     if shape is None:
-        if kind in ("model", "copymodel", "copied", "roundsync", "roundsynced"):
+        if kind in ("model", "copymodel", "copied"):
             return None
         raise WireError(f"{kind} has no payload")
     if not isinstance(shape, list) or len(shape) < 2:
@@ -339,11 +328,11 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
             expected = f"1 to {COPY_VALUES_MAX} float32"
             raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
         return Encoded("float32", size, np.empty(0, np.uint8))
-    if kind in ("roundsync", "roundsynced", "shareupdates", "sharedupdates"):
+    if kind in ("shareupdates", "sharedupdates"):
         size = count("size", shape[1])
-        most = BLOB_PART_BYTES_MAX if kind.startswith("round") else UPDATES_BYTES_MAX
-        if shape[0] != BYTES or not 0 < size <= most:
-            raise WireError(f"payload is {brief_repr(shape)}, expected 1 to {most} {BYTES}")
+        if shape[0] != BYTES or not 0 < size <= UPDATES_BYTES_MAX:
+            expected = f"1 to {UPDATES_BYTES_MAX} {BYTES}"
+            raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
         return Encoded(BYTES, size, np.empty(0, np.uint8))
     if (kind, shape[0]) in (("exchange", LOW_RANK), ("flow", LOW_RANK_FLOW)):
         size, shapes = count("size", shape[1]), SHAPES("shapes", shape[2]) if shape[2:] else b""

@@ -4,6 +4,8 @@ While half of the weight is here, the present members take over the steps of the
 they pause, and after `stop.wait_minutes` they end their run. That ends nothing for the members
 that they have waited for, even if those turn up before the seal (`apart.py`).
 
+In rounds, they wait for every member in that way.
+
 If updates or a model do not arrive, members with half of the weight go on without them; a smaller
 side leaves, and ends nothing.
 """
@@ -137,7 +139,8 @@ class RunCompany:
         stuck = self._limit_catching_up(wait, waited_s, now)
         given_up = self._limit_wait_for(wait.members, waited_s)
         self.missed_end.observe(is_waiting=bool(wait.text), has_begun=self.course.has_begun)
-        return Findings(wait.text, given_up, self._too_late() or self._superseded() or stuck)
+        failure = self._too_late() or self._superseded() or self._of_other_kind() or stuck
+        return Findings(wait.text, given_up, failure)
 
     def begin_anew(self) -> None:
         """Take note that the node has gone on to another run."""
@@ -214,7 +217,8 @@ class RunCompany:
         """One that has trained counts while it is away, unless it may merely not be known yet."""
         is_known = self._is_resumed or self._node.clock() - self._began_at > VOUCHING_S
         is_here = self._is_here(work)
-        return (work.has_joined and is_here) or (work.batches > 0 and (is_here or is_known))
+        has_trained = work.batches > 0 and not work.seat.is_in_rounds  # no round goes without it
+        return (work.has_joined and is_here) or (has_trained and (is_here or is_known))
 
     def _gather(self, now: float) -> None:
         """Greet the others once enough of them are here, and begin once enough have greeted.
@@ -244,6 +248,15 @@ class RunCompany:
             "the others know a later start of this member, so its state is from a backup, or "
             f"was copied; delete {incompatible.home} and start it again under the same name"
         )
+
+    def _of_other_kind(self) -> str:
+        """Either all members go in rounds, or none; one that has trained stays in its run."""
+        progress, own = self._member.progress, self._member.seat.is_in_rounds
+        others = [one for one in progress.others.values() if one.seat.is_in_rounds != own]
+        if progress.own.batches or not others:
+            return ""
+        who = "this member" if own else _names(others)
+        return f"only {who} has joined with members=; give that to all members, or to none"
 
     def _too_late(self) -> str:
         """A member without `wait_for` must not train alone beside one that is sealing the run."""
@@ -317,6 +330,8 @@ class RunCompany:
             )
         if progress.value() == DONE:
             return _Wait()
+        if progress.own.seat.is_in_rounds and not self._is_searching(self._cut_off_at):
+            return self._wait_for(self._member.lagging(), "")
         # or a small site could go through its plan a hundred times
         why = f"{at_most}, since most of the data are there"
         if not progress.has_half(self._member.present):
@@ -355,6 +370,14 @@ class RunCompany:
         # by name, since a member may lose its state at every start
         marks = tuple(f"{one.batches} batches of {one.seat.name}" for one in members)
         return _Wait(text, marks, tuple(members))
+
+    @property
+    def round_wait(self) -> str:
+        """Says for whose update of a round this member waits; empty if for none."""
+        if not (self._member.seat.is_in_rounds and (lagging := self._member.lagging())):
+            return ""
+        minutes = self._sealing.terms.wait_s / 60
+        return f"waiting for {_names(lagging)} to end this round, {minutes:g} min at most"
 
     def _gathering(self) -> str:
         if (short := self._sealing.members - len(self.present)) <= 0:

@@ -18,6 +18,7 @@ from p2pfl.epochs.replication.holder import BUSY_S, Holder
 from p2pfl.epochs.replication.inbox import Inbox
 from p2pfl.epochs.replication.links import RETRY_S
 from p2pfl.epochs.rules.model.coding import pack_products
+from p2pfl.epochs.rules.model.common import NO_MOVE
 from p2pfl.epochs.rules.model.notes import Note
 from p2pfl.epochs.rules.model.products import matrices_of
 from p2pfl.epochs.rules.model.replica import CommonReplica
@@ -72,6 +73,7 @@ class EpochsMember(Holder):
         super().__init__(node, replica, roster, spawn)
         least_s = 1 / (_REQUEST_SHARE * node.config.limits.requests_per_peer_per_s)
         self.seat = seat
+        replica.in_rounds_as = seat.key if seat.is_in_rounds else ""
         self.inbox = Inbox(node.layout.size, lock)
         self.pace = UpdatePace(node.layout.trained_size, least_s, matrices_of(node.layout))
         self.progress = SwarmProgress(seat.key, self._work())
@@ -126,6 +128,18 @@ class EpochsMember(Holder):
         """Whether the common model has all drafts so far, and is not about to be replaced."""
         return self._draft is None and not self.gossip.is_catching_up
 
+    def lagging(self) -> list[Work]:
+        """Return the members that have yet to send the latest round that this one has sent."""
+        replica = self.gossip.replica
+        entries = replica.entries | {one.entry.stream: one.entry for one in replica.waiting}
+        work = work_of(self.gossip.roster.seats | {self.seat.key: self.seat}, entries.values())
+        return [one for one in work.values() if one.reached < work[self.seat.key].reached]
+
+    @property
+    def has_whole_round(self) -> bool:
+        """Whether the common model has every member's update of that round."""
+        return self.is_settled and not (self.gossip.replica.can_add or self.lagging())
+
     @property
     def _lag(self) -> int:
         """See `Content.lag`; those who hear this member through a relay cannot measure it."""
@@ -133,6 +147,7 @@ class EpochsMember(Holder):
 
     def begin_anew(self, replica: CommonReplica) -> None:
         """Go on with the same weights in another run."""
+        replica.in_rounds_as = self.gossip.replica.in_rounds_as
         self.gossip.replica, self.gossip.roster = replica, SeatTable([self.seat])
         self.gossip.remedies = Remedies.NONE
         self._may_greet = False
@@ -199,6 +214,8 @@ class EpochsMember(Holder):
         gossip, seat, work = self.gossip, self.seat, draft.work
         last = self._entry if self._entry.stream == gossip.stream else LogEntry(*gossip.stream, 0)
         self.has_stopped |= draft.is_last
+        if self.has_stopped:
+            gossip.replica.in_rounds_as = ""
         self._entry = LogEntry(
             *gossip.stream,
             last.number + 1,
@@ -281,6 +298,9 @@ class EpochsMember(Holder):
         if change is self._own and self._draft is not None:
             self.handoff.added = self._draft.number
             self._published, self._draft, self._own = self._draft.counted, None, None
+        elif self.seat.is_in_rounds:  # the script loads the common model, and needs no more
+            if change.moments:
+                self.inbox.put(change._replace(move=NO_MOVE, statistics=NO_MOVE.values))
         elif (
             change.move.size or change.moments or (change.statistics.size and change.entry.is_last)
         ):
@@ -352,7 +372,8 @@ class EpochsMember(Holder):
             seconds -= lag.wait_for_calls_s(gossip, self._sent_at)
             if delivery is Delivery.TO_SOME:
                 seconds -= lag.wait_for_silent_s(gossip, self._sent_at, now)
-            if not is_due_to_stalls(seconds, self._stalled_since_sending_s(now)):
+            has_stalled = is_due_to_stalls(seconds, self._stalled_since_sending_s(now))
+            if not (has_stalled or self.seat.is_in_rounds):
                 may_grow = delivery is not Delivery.TO_SOME
                 self.pace.on_delivered(seconds, round_trip_s, may_grow=may_grow)
         self._sent_at, self.handoff.delivered = math.inf, self._submitted

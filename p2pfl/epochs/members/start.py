@@ -46,7 +46,8 @@ def own_seat(node: Components, plan: Plan) -> Seat:
     rows = node.learner.samples if node.config.tells_samples else 0
     terms = plan.epochs, plan.epoch_batches, rows, plan.at_least
     seat = Seat(node.id, node.incarnation, "", name, *terms)
-    return seat._replace(pass_batches=plan.pass_batches, meets_every=plan.meets_every)
+    pass_batches = 1 if plan.is_in_rounds else plan.pass_batches
+    return seat._replace(pass_batches=pass_batches, meets_every=plan.meets_every)
 
 
 def _work(saved: Saved, *newer: Seat) -> dict[str, Work]:

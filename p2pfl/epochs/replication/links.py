@@ -22,7 +22,6 @@ from p2pfl.core.codecs import BYTES, Encoded
 from p2pfl.core.limits import RateLimiter
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import (
-    BLOB_PART_BYTES_MAX,
     Busy,
     Reason,
     Refused,
@@ -45,8 +44,8 @@ RETRY_S = 0.25
 _POLL_MIN_S = 0.02
 _RATE_SHARE = 0.8
 """Of the requests that a peer allows."""
-_FIRST_BYTES = 1 << 14
-"""The size with which the messages of a small run begin; each carries at least one update."""
+_FIRST_BYTES, _MOST_BYTES = 1 << 14, 1 << 22
+"""The first size of a small run's messages, and the largest; each carries at least one update."""
 _CALL_S, _CALL_ROUND_TRIPS = 0.25, 3
 """A message should take both together; if it took less, a long line would mostly stand idle."""
 _TIMEOUT_CALLS, _TIMEOUT_MAX_S = 8, 300.0
@@ -81,7 +80,7 @@ class _Calls:
         allowed_s = _CALL_S + _CALL_ROUND_TRIPS * self.window.round_trip_s
         fitting = math.ceil(nbytes * allowed_s / max(seconds, allowed_s / 2))
         least = self.most_bytes if seconds < allowed_s else 0
-        self.most_bytes = min(max(fitting, least), BLOB_PART_BYTES_MAX)
+        self.most_bytes = min(max(fitting, least), _MOST_BYTES)
 
 
 class Links:

@@ -58,6 +58,8 @@ class RunStatus:
 
     @property
     def _limit(self) -> str:
+        if self._plan.is_in_rounds:
+            return "rounds"
         pace = self._member.pace
         return "line" if pace.is_cut_by_line else "distance" if pace.is_far else "processor"
 
@@ -149,7 +151,7 @@ class RunStatus:
         done = [_steps_text(one, last, self._kept(one)) for one in members[:_NAMED_MAX]]
         done += [f"{len(members) - _NAMED_MAX} more"] * (len(members) > _NAMED_MAX)
         cost = limit_text(self._limit, self._node.transport.traffic.bytes_out)
-        is_uneven = any(one.batches > one.plan for one in members)
+        is_uneven = any(one.batches > one.plan and not one.seat.is_in_rounds for one in members)
         why = " Faster members take over steps from slower ones." if is_uneven else ""
         return f"Steps: {'; '.join(done)}.{why} This member {cost}"
 

@@ -1,4 +1,4 @@
-"""Lets Adam's second moments ride on exchanges, and on the updates of a lockstep.
+"""Lets Adam's second moments ride on exchanges.
 
 A page of their means (`core/update/moments.py`) is the extension `moments` of a packet that has
 weights anyway, so it costs no request. Only peers that announce `Capability.MOMENT_MEANS` get one.
@@ -19,15 +19,13 @@ from p2pfl.core.wire.messages import (
     Flow,
     Packet,
     Reason,
-    RoundSync,
-    RoundSynced,
     payload_of,
 )
 from p2pfl.errors import WireError
 from p2pfl.gossip.ports import Peers
 
 MOMENTS_EXTENSION = "moments"
-_CARRIERS = Exchange, Flow, RoundSync, RoundSynced
+_CARRIERS = Exchange, Flow
 
 
 class MomentsRider:
@@ -46,7 +44,7 @@ class MomentsRider:
     def extensions_for(self, peer: str, body: Body, request: Packet | None) -> Mapping[str, bytes]:
         """See `Rider`."""
         peers = self._rpc.peers
-        if not isinstance(body, _CARRIERS) or body.payload is None:
+        if not isinstance(body, _CARRIERS):
             return {}
         if not peers.supports(peer, Capability.MOMENT_MEANS) or self._rpc.is_apart(peer):
             return {}

@@ -1,4 +1,4 @@
-"""How far a node's training has come, whether it gossips or keeps a lockstep."""
+"""How far a node's training has come."""
 
 from __future__ import annotations
 
@@ -37,7 +37,6 @@ class Progress:
         data_change: describes the latest change of the training data.
         refused_reload: why the latest reload has left the previous data in use; else empty.
         is_reload_wanted: the program has said that there are new data.
-        round_norm: the l2 norm of the latest update in a lockstep.
         warnings: about what has gone into the model for good.
         has_lost_start: a loop was to start from its own weights, and has got a peer's.
     """
@@ -60,7 +59,6 @@ class Progress:
     data_change: str = ""
     refused_reload: str = ""
     is_reload_wanted: bool = False
-    round_norm: float | None = None
     warnings: list[str] = field(default_factory=list)
     has_lost_start: bool = False
 
@@ -88,7 +86,7 @@ class Progress:
     @property
     def update_norm(self) -> float | None:
         """The l2 norm of the latest updates; None if it is unknown or withheld."""
-        norm = self.round_norm or float(self.state.distances.update_norm)
+        norm = float(self.state.distances.update_norm)
         return norm if self._tells_figures and 0 < norm < math.inf else None
 
     @property

@@ -26,7 +26,7 @@ from p2pfl.core.limits import smoothed
 from p2pfl.core.parameters import Vector
 from p2pfl.core.parameters.arrays import Arrays
 from p2pfl.core.parameters.parts import PART_VALUES
-from p2pfl.core.parameters.settings import CLASSES, RUN, Kind, Setting, brief
+from p2pfl.core.parameters.settings import CLASSES, Kind, Setting, brief
 from p2pfl.core.update.base import Movement
 from p2pfl.core.update.norm_control import NormControl
 from p2pfl.core.update.schedule import SharedSchedule
@@ -276,16 +276,6 @@ class LoopLearner(Learner):
         self._capture(is_thorough=True)
         return self.await_request(timeout_s)
 
-    def after_round(self) -> None:
-        """Note the private values, in a lockstep.
-
-        Raises:
-            LearnerError: one has become NaN.
-        """
-        self._after_joint_steps()
-        if not self._capture():
-            raise LearnerError("the loop's weights are not finite")
-
     def _after_joint_steps(self) -> None:
         """A run with an end promises one model, so its members compare their local buffers too."""
         self.weights.after_training()
@@ -300,10 +290,11 @@ class LoopLearner(Learner):
             self._classes = (Setting(kind, CLASSES, brief(", ".join(map(str, names)))),)
             self._capture()
 
-    def compare_run(self, name: str) -> None:
-        """Have peers compare the name of the run with the model's settings."""
-        self._run = (Setting(Kind.OPTION, RUN, brief(name)),)
-        self.settings = replace(self.settings, items=self._run + self.settings.items)
+    def compare_option(self, name: str, value: str) -> None:
+        """Have peers compare an option of the run with the model's settings."""
+        option = Setting(Kind.OPTION, name, brief(value))
+        self._run += (option,)
+        self.settings = replace(self.settings, items=(option, *self.settings.items))
 
     def stop_mixing(self) -> None:
         """Hand over nothing from now on, and give up the copies and the momentum."""

@@ -68,6 +68,7 @@ class LoopStart:
         left: the keys of the experiments that it has ended in other state directories.
         resume, age, next_run, run: as for `join`.
         has_stepped: the weights come from the first call of `Swarm.mix`, so they are never loaded.
+        is_in_rounds: after a sealed end, a new process begins anew unless it is told to resume.
 
     Attributes:
         is_unfinished: the start is from a checkpoint whose run has not ended.
@@ -84,6 +85,7 @@ class LoopStart:
         next_run: bool | None = None,
         run: str = "",
         has_stepped: bool = False,
+        is_in_rounds: bool = False,
     ) -> None:
         self.run = run
         self.is_unfinished = False
@@ -94,6 +96,7 @@ class LoopStart:
         self._age = age
         self._next_run = next_run
         self._has_stepped = has_stepped
+        self._is_in_rounds = is_in_rounds
         self._run_began_from = ""
         self._watched_norm: float | None = None
         self._where = ""
@@ -121,6 +124,9 @@ class LoopStart:
             self._resume = saved is not None or None
         if saved is not None and saved.provenance.node_state.is_just_restored:
             self._follow_restore(saved)
+        is_untold = self._resume is None and self._earlier is None
+        if self._is_in_rounds and is_untold and saved is not None and _is_sealed(saved, models):
+            self._resume, self._learner.starts_anew = False, True
         if self._resume is IF_JOINT_RUN:
             self._resume = saved is not None and _is_in_joint_run(saved.provenance, models)
         if self._resume and not last.may_be_named(self.run):
@@ -227,8 +233,8 @@ class LoopStart:
         last = earlier.experiment if earlier else _experiment_of(saved)
         if self._age == 1 and not is_anew:  # they are to give way, as new ones do
             return Experiment(last.keys, loaded=0, mark=began.loaded_mark or began.mark)
-        if self._age and not is_anew:
-            return Experiment(last.keys)
+        if self._age and not is_anew:  # in rounds, the others may begin anew from these weights
+            return Experiment(() if self._is_in_rounds else last.keys)
         if self._resume:
             return Experiment(**began._asdict())
         place = 1
@@ -239,45 +245,6 @@ class LoopStart:
         # after a crash, the others may well go on with the run that this node was in
         left = (*last.left, *self._left)[:LEFT_MAX]
         return Experiment(left=left, place=place, **began._asdict())
-
-    def choose_for_lockstep(self, saved: Checkpoint | None, models: KeptModels) -> Checkpoint:
-        """As `choose`; but after a sealed end, a lockstep begins anew unless it is told to resume.
-
-        Raises:
-            StateError: the last run has not ended, and a new process has not said what it means.
-        """
-        self._settle_resume(saved, models)
-        sealed = models.listing().sealed
-        is_kept = saved is not None and sealed is not None and sealed.provenance.age == saved.age
-        is_told = self._resume is not None or self._earlier is not None
-        if saved is not None and (saved.age > 1 or saved.own_steps) and not (is_told or is_kept):
-            raise untold(has_ended=_has_ended(saved, models), is_first_join=True)
-        start = self._lockstep_start(saved, models, is_kept=is_kept)
-        place = self._earlier.experiment.place + 1 if self._earlier else 1
-        # one that resumes goes on with whichever fold the others are in
-        own = Experiment(place=0 if self._resume or self._age else place).named(self.run)
-        self._learner.compare_run(self.run)
-        return replace(start, provenance=start.provenance.with_node_state(experiment=own))
-
-    def _lockstep_start(
-        self, saved: Checkpoint | None, models: KeptModels, *, is_kept: bool
-    ) -> Checkpoint:
-        if saved is not None and saved.age and not is_kept:  # a peer's model may replace it too
-            _keep(models, saved, is_only_copy=True, is_given_up=not (self._resume or self._age))
-        if saved is not None and self._resume:
-            self._learner.began_from = TRAINED_BEFORE if saved.age else OWN_WEIGHTS
-            return saved
-        own = self._learner.initial()
-        # all take the oldest model, so loaded weights must not tie with new ones
-        age = self._age or int(bool(beginning_of(self._learner.layout, own).loaded))
-        provenance = Provenance(models.now(), age, clock_at=models.today())
-        start = Checkpoint(own, None, None, age, 0, 0, provenance=provenance)
-        if not self._age:  # else a trainer resumes, and does not tell where its steps began
-            is_continued = saved is not None and np.allclose(_sample(own), _sample(saved.weights))
-            self._learner.began_from = TRAINED_BEFORE if is_continued else OWN_WEIGHTS
-            if not is_continued:
-                _retire_best(models)
-        return start if saved is None else in_place_of(saved, start)
 
     def on_run(self, *, is_resumed: bool) -> None:
         """Note what a run by epochs begins from."""
@@ -379,6 +346,12 @@ def _has_ended(saved: Checkpoint, models: KeptModels) -> bool:
     seal = result.provenance.sealed
     is_complete = seal is not None and seal.is_final and not seal.shortfall
     return is_complete and (bool(of_model.progress) or result.provenance.age == saved.age)
+
+
+def _is_sealed(saved: Checkpoint, models: KeptModels) -> bool:
+    """Whether a checkpoint is from the end of a run, even a partial one."""
+    result = models.listing().sealed
+    return result is not None and (result.provenance.age == saved.age or _has_ended(saved, models))
 
 
 def _is_in_joint_run(saved: Provenance, models: KeptModels) -> bool:

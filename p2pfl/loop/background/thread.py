@@ -74,8 +74,7 @@ class NodeThread:
         self.is_finished = False
         self._learner = learner
         self.until = ready.config.stop
-        if not self.until.members:  # a lockstep has no other condition
-            ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
+        ready = replace(ready, config=ready.config.model_copy(update={"stop": StopConfig()}))
         self._runner = runtime.start(ready, self._attend, learner.close)
         self.node = self._runner.node
         self.banner = self._runner.banner
@@ -160,8 +159,6 @@ class NodeThread:
         self._runner.check_memory()
 
     async def _attend(self, node: Node) -> None:
-        if node.lockstep is not None:  # it has nothing to watch, and each waking costs the loop
-            await asyncio.Event().wait()
         attendance = Attendance()
         for watches in itertools.count(1):
             if not self._quiet and watches % round(POLL_S / WATCH_S) == 0:

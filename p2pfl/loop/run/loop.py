@@ -30,7 +30,7 @@ class EpochsLoop:
     ) -> None:
         self.run = counter.lifecycle.run
         self.counts_partial_batches = False  # a trainer sets it
-        self.begin, self.report = counter.lifecycle.begin, counter.lifecycle.report
+        self.report = counter.lifecycle.report
         self._counter = counter
         self._lifecycle = counter.lifecycle
         self._own = counter.lifecycle.own
@@ -39,6 +39,10 @@ class EpochsLoop:
         self._pass_virtual_time = pass_virtual_time
 
     # --- training --------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """See `Lifecycle.begin`."""
+        self._lifecycle.begin()
 
     def step(self, loss: Any, steps: int = 1) -> None:
         """Count the optimizer's latest steps into the run, and share them by `Sharing.step`."""
@@ -54,13 +58,16 @@ class EpochsLoop:
             rate = self._learner.count(steps, loss)
             counter.count_steps(steps, rate)
             if self._thread.is_running:
-                with self._own.sharing() as sharing:
-                    sharing.step(steps, rate)
-                lifecycle.pacing.wait_for_stragglers()
-                self._own.prepare_next_step()
+                self._share(steps, rate)
         lifecycle.news.print_progress()
         if counter.batches is not None:
             counter.batches.after_shared()
+
+    def _share(self, steps: int, rate: float) -> None:
+        with self._own.sharing() as sharing:
+            sharing.step(steps, rate)
+        self._lifecycle.pacing.wait_for_stragglers()
+        self._own.prepare_next_step()
 
     def _step_after_end(self, steps: int) -> None:
         self._counter.count_steps(steps, 0.0)

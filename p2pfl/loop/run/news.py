@@ -51,7 +51,7 @@ class News:
             self._tell_if_late()
         if not self._quiet and (now := self._clock()) >= self._due:
             self._due = now + min(max((now - self._began_at) / 2, SILENT_S), REPEAT_S)
-            self.say(self._described()["outlook"])
+            self.say(self.described()["outlook"])
 
     def _tell_if_late(self) -> None:
         run, own = self._run, self._run.progress.own
@@ -83,7 +83,7 @@ class News:
             waited_s = self._clock() - began
             if waited_s >= timeout_s:
                 return False
-            if waited_s >= SILENT_S and told != (told := self._described()["text"]):
+            if waited_s >= SILENT_S and told != (told := self.described()["text"]):
                 if in_meeting:  # a slow member's validation is no fault
                     self.say(told)
                 elif told and self._run.halts_training():  # else it is only ahead of the others
@@ -104,7 +104,9 @@ class News:
                 )
         return found
 
-    def _described(self) -> dict[str, Any]:
+    def described(self) -> dict[str, Any]:
+        """Return the entry `progress` of the node's status."""
+
         async def describe() -> dict[str, Any]:
             return self._run.describe()
 

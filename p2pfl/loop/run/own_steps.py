@@ -14,6 +14,7 @@ from p2pfl.epochs.replication.handoff import StepReport
 from p2pfl.epochs.rules.model.snapshot import CommonSnapshot
 from p2pfl.epochs.run import PlannedRun
 from p2pfl.epochs.training.guard import CURE, LASTING, WildStepsError
+from p2pfl.epochs.training.rounds import RoundUpdates
 from p2pfl.epochs.training.sharing import Sharing
 from p2pfl.errors import LearnerError, RunError
 from p2pfl.loop.background.arrays import ArrayWeights
@@ -41,6 +42,9 @@ class OwnSteps:
     Args:
         checked: gives a block in which the model may be written outside a call of `Swarm`.
         say: prints a line, unless the script has asked for quiet.
+
+    Attributes:
+        rounds: makes the updates of a run in rounds; None in any other.
     """
 
     def __init__(
@@ -77,6 +81,9 @@ class OwnSteps:
             cpu_clock=learner.cpu_clock,
             say=say,
         )
+        self.rounds: RoundUpdates | None = None
+        if run.plan.is_in_rounds:
+            self.rounds = RoundUpdates(thread.node, run.handoff, self._lent)
         self.statistics = self._sharing.statistics
         self.fingerprint = self._lent.fingerprint
         self._cycle_began = self._node.clock()
@@ -124,7 +131,7 @@ class OwnSteps:
         """
         self.put_back()
         with self.sharing() as sharing:
-            sharing.send_at_end(is_last=is_last)
+            (self.rounds or sharing).send_at_end(is_last=is_last)
             self._end_cycle(is_thorough=True, with_moments=is_last or is_leaving)
 
     def release(self) -> None:
@@ -150,10 +157,11 @@ class OwnSteps:
         self._met.on_trained()
 
     @contextmanager
-    def sharing(self) -> Iterator[Sharing]:
+    def sharing(self, *, ends_cycle: bool = False) -> Iterator[Sharing]:
         """Give the `Sharing` for one call; if the training has diverged, reload the common model.
 
         Afterwards, a few times a second, the node gets the loss and what a checkpoint needs.
+        With `ends_cycle` it does so now.
 
         Raises:
             RunError: the training diverges again and again.
@@ -161,7 +169,7 @@ class OwnSteps:
         published = self._run.progress.trained.batches - self._run.progress.unsent
         try:
             yield self._sharing
-            if self._node.clock() >= self._cycle_due:
+            if ends_cycle or self._node.clock() >= self._cycle_due:
                 self._end_cycle(is_thorough=False)
         except LearnerError as error:
             self._learner.undo()

@@ -68,7 +68,7 @@ class TrainerRun:
     ) -> None:
         if options.get("members") is not None:
             raise ConfigError(
-                "SwarmCallback: give wait_for= for a run by epochs, or members= for a lockstep, "
+                "SwarmCallback: give wait_for= for a run by epochs, or members= for one in rounds, "
                 "but not both"
             )
         options = options.copy()

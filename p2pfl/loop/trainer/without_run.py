@@ -1,4 +1,4 @@
-"""Shows the swarm's model to a trainer that gossips or is in lockstep; `run.py` has its own way."""
+"""Shows the swarm's model to a trainer that gossips or goes in rounds; `run.py` has its own way."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def show_mean(swarm: Swarm) -> None:
 
     It is never an earlier model, since the trainer may resume from what it saves.
     """
-    if swarm._session.share is None and swarm._session.choice != LATEST and swarm.is_running:
+    if swarm._session.rounds is None and swarm._session.choice != LATEST and swarm.is_running:
         with swarm._session.checked() as loop:
             cast(GossipLoop, loop).show_to_trainer()
     else:
@@ -25,6 +25,6 @@ def show_mean(swarm: Swarm) -> None:
 
 def put_back(swarm: Swarm | None) -> None:
     """Undo `show_mean`, before the trainer's next step."""
-    if swarm is not None and swarm._session.share is None and swarm.is_running:
+    if swarm is not None and swarm._session.rounds is None and swarm.is_running:
         with swarm._session.checked() as loop:
             loop.put_back()

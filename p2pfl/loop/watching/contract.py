@@ -1,7 +1,7 @@
 """Checks that what trains is what was joined, and finds the rate at which it trains.
 
 These are the first two assumptions of docs/training-loop.md, "What the node assumes", for gossip
-and lockstep alike. What can be followed is followed, what may be meant gets one warning, and the
+and rounds alike. What can be followed is followed, what may be meant gets one warning, and the
 rest is refused. A usual step costs a look at each shared tensor, and reads none of their values.
 """
 

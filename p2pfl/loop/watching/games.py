@@ -1,7 +1,7 @@
 """Finds out whether a loop's optimizers play a game, as those of a GAN do.
 
 A game circles instead of settling when its steps are lengthened, be it by the swarm's momentum or
-by a lockstep's sum (Gidel et al., arXiv:1807.04740). Optimizers play one if they have the low
+by the sum of a round (Gidel et al., arXiv:1807.04740). Optimizers play one if they have the low
 momentum that games are trained with, or if they take turns, each after its own backward pass.
 """
 

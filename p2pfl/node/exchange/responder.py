@@ -65,7 +65,6 @@ if TYPE_CHECKING:
 
 _BUSY_RETRY_S = 0.5
 _CROSSED_RETRY_S, _DOWNLOADING_RETRY_S = 0.05, 3.0
-_NO_EXCHANGES_RETRY_S = 60.0
 _ARRIVING_SHARE = 0.5
 """Share of the reply cache that one peer's incoming payloads may reserve."""
 _OF_FEATURES = frozenset(get_args(Request)) - {Exchange, QueryOutcome, Probe, Pull, Sync}
@@ -73,7 +72,7 @@ _OF_FEATURES = frozenset(get_args(Request)) - {Exchange, QueryOutcome, Probe, Pu
 
 
 class Handler(Protocol):
-    """Answers one type of request that belongs to a feature, such as sealing or lockstep."""
+    """Answers one type of request that belongs to a feature, such as sealing."""
 
     def refusal(self, sender: str, request: Any) -> Refused | Busy | None:
         """Check a request before its payload is read; None accepts it."""
@@ -91,7 +90,6 @@ class Responder:
 
     Attributes:
         handlers: answer the features' requests, by type; without its handler one gets `Busy`.
-        takes_exchanges: whether peers may mix their models with this node's.
         describe: returns the node's public status.
         teacher_for: returns the earlier model that a `Pull`'s extension asks for, if it is here.
         is_leaving: the node is shutting down and accepts no new exchanges.
@@ -114,7 +112,6 @@ class Responder:
     peers: PeerTable
     rpc: Rpc
     handlers: Handlers
-    takes_exchanges: bool
     recorder: Recorder
     clock: Clock
     describe: Callable[[], dict[str, Any]]
@@ -267,9 +264,7 @@ class Responder:
             return None  # a duplicate gets the cached reply
         arriving = self._arriving[peer]
         callers = len(self.peers.reachability.outbound_only)
-        if not self.takes_exchanges:
-            pause_s = _NO_EXCHANGES_RETRY_S
-        elif self.state.max_reply_weight() == 0:
+        if self.state.max_reply_weight() == 0:
             pause_s = _DOWNLOADING_RETRY_S if self.state.is_downloading else _CROSSED_RETRY_S
         elif (
             self.is_leaving

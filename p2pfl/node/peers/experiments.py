@@ -40,7 +40,7 @@ from p2pfl.core.results.experiment import (
 )
 from p2pfl.core.results.provenance import SETTLING_STEPS
 from p2pfl.core.weights import Cause
-from p2pfl.core.wire.capabilities import COMMON_END, Capability
+from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Body, Exchange, Flow, Packet, SharedUpdates, ShareUpdates
 from p2pfl.errors import StateError, WireError
 from p2pfl.gossip.rules.exchange import GossipState
@@ -99,7 +99,7 @@ class _Peer:
     Attributes:
         experiment, age: of its model; None until it has stated them.
         sources: as last stated; exchanges leave them out once the two have met, to save bytes.
-        is_in_run: it trains by epochs or in lockstep.
+        is_in_run: it trains by epochs.
         raises: how often this node has raised its age above the peer's.
         is_rival: only one of the two has loaded weights, and the other had trained for long when
             they met. No later count of steps settles that.
@@ -199,7 +199,7 @@ class Experiments:
         if data is None and peer.experiment is None and not (self.own.keys or self.own.loaded):
             return
         peer.has_data = not packet.capabilities & Capability.NO_DATA.value
-        peer.is_in_run = peer.has_data and bool(packet.capabilities & COMMON_END.value)
+        peer.is_in_run = peer.has_data and bool(packet.capabilities & Capability.UPDATES.value)
         if data is not None:
             unchanged = peer.sources if isinstance(packet.body, Exchange | Flow) else b""
             sources = packet.extensions.get(_SOURCES_EXTENSION, unchanged)

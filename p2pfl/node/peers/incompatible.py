@@ -165,19 +165,19 @@ class Incompatible:
         if packet.swarm != self.swarm:
             return None
         known = self.outdated.get(packet.sender)
-        if not releases.is_outdated(packet.capabilities):
+        if not (upgrade := releases.needed_upgrade(packet.capabilities)):
             if known is not None:
                 self.unmark((self.outdated.pop(packet.sender).address,))
             return None
         peer = Outdated(packet.incarnation, printable(packet.name), packet.address)
         put_bounded(self.outdated, packet.sender, peer, self.limit)
-        text = releases.OUTDATED
+        text = f"it runs an older p2pfl, and {upgrade}"
         other = IncompatiblePeer(Reason.VERSION, text, name=peer.name, fix=_UPGRADE_THERE)
         put_bounded(self.others, peer.address, other, self.limit)
         if known is None or known.incarnation != peer.incarnation:
             log.warning("%s is left out: %s", named(peer.name, peer.address), text)
             self.recorder.notice("incompatible", text, peer.address)
-        return Refused(Reason.VERSION, f"p2pfl on this device {releases.MUST_UPGRADE}")
+        return Refused(Reason.VERSION, f"p2pfl on this device {upgrade}")
 
     def of_fit_release(self, peers: tuple[str, ...]) -> tuple[str, ...]:
         """Return these members without those that are outdated."""

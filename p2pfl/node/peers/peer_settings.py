@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.membership.peer_table import PeerTable
-from p2pfl.core.parameters.settings import CLASSES, RUN, Kind, Settings, Verdict, compare
+from p2pfl.core.parameters.settings import CLASSES, ROUNDS, RUN, Kind, Settings, Verdict, compare
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import Packet, ShareUpdates
 from p2pfl.errors import WireError
@@ -95,7 +95,7 @@ class PeerSettings:
         The script gives its loader after `join`, when the peers may have compared their settings
         already. The next probe could come after the run, since busy peers are not probed.
         """
-        has_added = any(one.name in (CLASSES, RUN) for one in self._ours().items)
+        has_added = any(one.name in (CLASSES, ROUNDS, RUN) for one in self._ours().items)
         return self.extensions() if has_added else {}
 
     def for_reply_to(self, request: Packet) -> dict[str, bytes]:

@@ -46,8 +46,6 @@ from p2pfl.core.wire.messages import (
     QueryOutcome,
     Reason,
     Refused,
-    RoundSync,
-    RoundSynced,
     SharedUpdates,
     ShareUpdates,
     Sync,
@@ -101,7 +99,6 @@ _VALID_REPLIES: Mapping[type[Body], tuple[type[Body], ...]] = {
     Pull: (Model, Refused),
     Sync: (Synced, Refused),
     CopyModel: (Copied, Busy, Refused),
-    RoundSync: (RoundSynced, Busy, Refused),
     ShareUpdates: (SharedUpdates, Busy, Refused),
 }
 """Valid reply types per request type, in any mode; any other reply is the peer's fault."""
@@ -568,8 +565,6 @@ class Rpc:
             return Reason.MALFORMED
         if (payload := payload_of(reply)) is None or isinstance(reply, SharedUpdates):
             return None
-        if isinstance(request, RoundSync):
-            return None if payload.size <= request.count else Reason.SHAPE
         if isinstance(request, CopyModel):
             return None if payload.size == request.count else Reason.SHAPE
         if payload.codec == LOW_RANK_FLOW:

@@ -20,7 +20,7 @@ from p2pfl.core.codecs import Encoded
 from p2pfl.core.exchange.mixing import Mixing
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import Layout, Vector, read_only
-from p2pfl.core.replication.blobs import Blobs, Need
+from p2pfl.core.replication.blobs import Blobs
 from p2pfl.core.wire.capabilities import Capability
 from p2pfl.core.wire.messages import COPY_VALUES_MAX, Busy, Copied, CopyModel, Reason, Refused
 from p2pfl.errors import WireError
@@ -92,7 +92,7 @@ class Copies:
     def keep_only(self, wanted: Collection[bytes]) -> None:
         """Drop all other models, and take parts of these."""
         self._wanted = wanted
-        self._blobs.want(dict.fromkeys(wanted, Need(4 * self.layout.size, "")), [self._pinned])
+        self._blobs.want(dict.fromkeys(wanted, 4 * self.layout.size), [self._pinned])
         self._offered = {offer for offer in self._offered if offer[0] in wanted}
         self._transfers = {at: one for at, one in self._transfers.items() if at[0] in wanted}
         self._sent = {at: one for at, one in self._sent.items() if at[0] in wanted}

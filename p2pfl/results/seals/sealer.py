@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from p2pfl.config import NodeConfig, StopConfig
 from p2pfl.core.exchange.masses import MassTable
+from p2pfl.core.exchange.shares import WeightingRule
 from p2pfl.core.generations import generation_of
 from p2pfl.core.membership.peer_table import PeerTable
 from p2pfl.core.parameters import LARGE_VALUES, Vector, is_finite, squared
@@ -550,7 +551,9 @@ class Sealer:
             facts += (candidate.marks(RETIRED, retired),)
         if own.offer is not None and own.offer.age == candidate.age:  # a table's is also corrected
             facts += (Fact(OF_BEST, "yes"),)
-        self._answers.weighting = self.masses.rule  # here, since `answer` runs in another thread
+        # here, since `answer` runs in another thread
+        is_in_rounds = self.learner.plan is not None and self.learner.plan.is_in_rounds
+        self._answers.weighting = WeightingRule.ROUNDS if is_in_rounds else self.masses.rule
         if candidate.layout != own.layout and own.result is not None:
             self.sealing.on_answer(
                 candidate, self._answers.answer_again(candidate, own.result, facts)

@@ -55,7 +55,7 @@ def caveats_of_run(trace: Trace) -> Iterator[str]:
     # a program that gossips seals nothing
     is_free = any(one.epochs or (scenario.program and one.sealed) for one in trace.members.values())
     if is_free and trace.engine == "virtual" and scenario.compute.overhead not in (None, 1):
-        yield "compute.overhead does nothing in a run by epochs or in lockstep"
+        yield "compute.overhead does nothing in a run by epochs"
     if trace.engine != "virtual":
         if scenario.lean:
             yield "lean does nothing with real processes"

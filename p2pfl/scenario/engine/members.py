@@ -60,7 +60,7 @@ def _final_result(status: Status) -> Status:
 
 
 def _partners(status: Status, mixed_with: set[str]) -> set[str]:
-    """Epochs and a lockstep need no exchanges: their seal tells, and before it whom they met."""
+    """Runs by epochs need no exchanges: their seal tells, and before it whom they met."""
     progress = status.get("progress") or {}
     if not (progress.get("epochs") or progress.get("members")):
         return mixed_with

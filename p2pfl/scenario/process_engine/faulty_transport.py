@@ -24,7 +24,7 @@ from numpy.lib.format import open_memmap
 from p2pfl.core.codecs import Bytes
 from p2pfl.core.exchange.mixing import Mixing, finish
 from p2pfl.core.wire import wire
-from p2pfl.core.wire.messages import Packet, RoundSynced, SharedUpdates
+from p2pfl.core.wire.messages import Packet, SharedUpdates
 from p2pfl.errors import NetworkError, PeerError, PeerTimeout, WireError
 from p2pfl.lan.addresses import join
 from p2pfl.lan.transport.http import HttpTransport
@@ -178,7 +178,7 @@ class FaultyTransport:
             self._in_flight.add(delivery)
             delivery.add_done_callback(self._in_flight.discard)
         reply = await result
-        if isinstance(reply.body, SharedUpdates | RoundSynced):
+        if isinstance(reply.body, SharedUpdates):
             self._shared["update_calls"][self._indices[self.address], other] += 1
         finish(begin(reply) if begin is not None else None)
         return reply

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.topology import Rule
-from p2pfl.core.wire.messages import Packet, RoundSynced, SharedUpdates
+from p2pfl.core.wire.messages import Packet, SharedUpdates
 from p2pfl.node import Node
 from p2pfl.node.status import describe
 from p2pfl.ports import Checkpoint, Evaluation, Transport
@@ -47,7 +47,7 @@ class _WatchedTransport:
 
     async def request(self, *arguments: Any, **options: Any) -> Packet:
         reply = await self._transport.request(*arguments, **options)
-        if isinstance(reply.body, SharedUpdates | RoundSynced):
+        if isinstance(reply.body, SharedUpdates):
             self._on_answer(reply.sender)
         return reply
 

@@ -33,8 +33,6 @@ from p2pfl.core.wire.messages import (
     Model,
     ModelReply,
     NodeStatus,
-    NoteVersion,
-    Offset,
     Packet,
     Piece,
     Probe,
@@ -43,13 +41,10 @@ from p2pfl.core.wire.messages import (
     Reason,
     Refused,
     Revocation,
-    RoundSync,
-    RoundSynced,
     Rumour,
     SharedUpdates,
     ShareUpdates,
     SignedDigest,
-    SignedNote,
     Status,
     Sync,
     Synced,
@@ -94,11 +89,6 @@ VALUES = st.none() | payloads().filter(lambda payload: payload.codec == "float32
 BLOB = st.binary(min_size=1, max_size=40).map(
     lambda data: Encoded("bytes", len(data), np.frombuffer(data, np.uint8))
 )
-VERSIONS = st.lists(st.builds(NoteVersion, NODE, COUNT), max_size=3).map(tuple)
-NOTES = st.lists(st.builds(SignedNote, st.binary(), exactly(0, 96)), max_size=2).map(tuple)
-OFFSET = st.builds(Offset, exactly(32), COUNT)
-WANTS = st.lists(OFFSET, max_size=2).map(tuple)
-PART = st.none() | OFFSET, st.none() | BLOB
 BODIES: dict[type, st.SearchStrategy[Body]] = {
     Exchange: st.builds(
         Exchange,
@@ -130,8 +120,6 @@ BODIES: dict[type, st.SearchStrategy[Body]] = {
     Synced: st.builds(Synced, exactly(16), INVENTORY, PIECES),
     CopyModel: st.builds(CopyModel, exactly(32), COUNT, st.integers(0, 2**20), VALUES),
     Copied: st.builds(Copied, COUNT, VALUES),
-    RoundSync: st.builds(RoundSync, VERSIONS, NOTES, WANTS, st.integers(0, 2**22), *PART),
-    RoundSynced: st.builds(RoundSynced, VERSIONS, NOTES, WANTS, *PART),
     ShareUpdates: st.builds(ShareUpdates, st.integers(0, 2**22), BLOB),
     SharedUpdates: st.builds(SharedUpdates, BLOB),
 }

@@ -68,23 +68,6 @@ def test_a_run_that_is_stopped_early_at_a_barrier(loops):
     assert scripts[0].means == scripts[1].means
 
 
-def test_a_lockstep_whose_member_has_signed_and_lacks_the_seal(loops):
-    pytest.importorskip("torch")
-    from tests.loop.lockstep import loop
-
-    def has_signed(node):
-        return node.lockstep.rounds and node.lockstep.rounds.own.receipt
-
-    async def story():
-        runs = [loops.run(name, loop([0.0, 1.0], 5)) for name in "ab"]
-        first = min(map(loops.host, "ab"), key=lambda host: host.disk.node)
-        return await asyncio.gather(*runs, stalls(first, has_signed)())
-
-    a, b, _ = loops.play(story)
-    assert a.seal == b.seal
-    assert a.signers == ["a", "b"]
-
-
 def test_a_gossiping_run_whose_end_falls_into_the_stall(tmp_path):
     run = Run(tmp_path, 0.05, members=2)
     east, north = run.add_sites(2)

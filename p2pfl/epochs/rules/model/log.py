@@ -60,8 +60,8 @@ class UpdateLog:
         has_room = entry.stream in self.counts or len(self.counts) < LIST_MAX
         return has_room and entry.number == self.counts.get(entry.stream, 0) + 1
 
-    def add(self, entry: LogEntry, data: bytes) -> None:
-        """Keep an update that `is_next`."""
+    def add(self, entry: LogEntry, data: bytes, least: int = 0) -> None:
+        """Keep an update that `is_next`, and beyond the limit `least` updates per stream."""
         if entry.batches == self.batches.get(entry.stream):  # notes must not push training out
             self._without_batches.add((entry.stream, entry.number))
         self.counts[entry.stream] = entry.number
@@ -73,6 +73,8 @@ class UpdateLog:
         while self.nbytes > self._limit_bytes and (
             self.nbytes > _KEPT_BYTES or len(self._updates) - len(self._without_batches) > kept
         ):
+            if len(self._updates) - len(self._without_batches) < least * len(self.counts):
+                break
             (stream, number), oldest = self._updates.popitem(last=False)
             self._without_batches.discard((stream, number))
             self.floors[stream] = number

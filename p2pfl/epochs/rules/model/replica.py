@@ -72,6 +72,8 @@ class CommonReplica:
         model: their sum; its weights may lack a backlog of them.
         log: also has those that are `waiting`.
         limit: by stream, the last update that may be added for now; None if all may.
+        in_rounds_as: the key of this node, while it trains in rounds; else empty. The others'
+            updates of the latest round then wait for its own, which must not depend on them.
         notes: those that have arrived, with their authors, until the node takes them.
     """
 
@@ -86,6 +88,7 @@ class CommonReplica:
         self.weights = weights
         self._statistics = statistics
         self._matrices = matrices
+        self.in_rounds_as = ""
         self.waiting = deque[Change]()
         self.notes = deque[tuple[str, Note]]()
         self._begin(history, carry)
@@ -96,6 +99,7 @@ class CommonReplica:
         self.entries = {entry.stream: entry for entry in history.entries}
         self.log = UpdateLog(history.entries, _LOG_SHARE * self.weights.nbytes)
         self.waiting.clear()
+        self._reached = {one.author: one.reached for one in sorted(history.entries)}
         self.limit: dict[Stream, int] | None = None
         self.model = CommonModel(self.weights, carry)
         self._averaging = AuthorSums()
@@ -133,7 +137,10 @@ class CommonReplica:
 
     def keep(self, change: Change, data: bytes) -> None:
         """Take the next update of its stream, both decoded and packed."""
-        self.log.add(change.entry, data)
+        entry = change.entry
+        # a neighbour may lack two rounds, and a snapshot in their place would change the result
+        self.log.add(entry, data, least=3 if self.in_rounds_as else 0)
+        self._reached[entry.author] = max(self._reached.get(entry.author, 0), entry.reached)
         self.waiting.append(change)
         if self._statistics:
             self._averaging.record(change)
@@ -148,8 +155,16 @@ class CommonReplica:
         """Whether an update is waiting that the limit allows."""
         return any(map(self._is_allowed, self.waiting))
 
+    @property
+    def latest_round(self) -> int:
+        """The highest `LogEntry.reached` of all updates, also of those that wait."""
+        return max(self._reached.values(), default=0)
+
     def _is_allowed(self, change: Change) -> bool:
-        return self.limit is None or change.entry.number <= self.limit.get(change.entry.stream, 0)
+        entry, me = change.entry, self.in_rounds_as
+        if me and entry.batches and self._reached.get(me, 0) < entry.reached == self.latest_round:
+            return False
+        return self.limit is None or entry.number <= self.limit.get(entry.stream, 0)
 
     def add_next(self, *, may_wait: bool = False) -> Change:
         """Add the oldest such update to the model; see `CommonModel.add`."""

@@ -56,14 +56,15 @@ class UpdatePace:
 
     Attributes:
         count: the bytes of the next update; a single value takes about one.
+        largest: its limit, and the bytes of each update in rounds.
         due: when it may be made.
         capacity: tells whether the line is too small for the members.
     """
 
     def __init__(self, size: int, least_s: float, matrices: Sequence[MatrixPlace] = ()) -> None:
         # in `transformer`, half of the values cost more time than a third, and gained nothing
-        self._largest = min(max(size // 3, _ROOMY_VALUES), BYTES_MAX // 2)
-        self._cheap = min(max(cheap_bytes(size, matrices), _ROOMY_VALUES), self._largest)
+        self.largest = min(max(size // 3, _ROOMY_VALUES), BYTES_MAX // 2)
+        self._cheap = min(max(cheap_bytes(size, matrices), _ROOMY_VALUES), self.largest)
         self._most = self._cheap
         self._least_s = self._period_s = least_s
         self._delivered = self._cut = self._far = 0
@@ -127,7 +128,7 @@ class UpdatePace:
         self._step_s = step_s
         room = min(_IDLE * self._period_s / needed_s, 2) if needed_s > 0 else 1
         # an update that was far from full says nothing of what a full one would cost
-        self._most = max(min(round(room * self.count), 4 * nbytes, self._largest), self._cheap)
+        self._most = max(min(round(room * self.count), 4 * nbytes, self.largest), self._cheap)
 
     def on_copy(self, now: float, cost_s: float) -> None:
         """Record a copy of the model of a member alone."""

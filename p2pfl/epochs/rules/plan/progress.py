@@ -10,7 +10,8 @@ weight on the large plans, tiny fast sites would use up the run of a large slow 
 
 A newcomer lowers that sum, but a schedule cannot go back. So the progress stands still until the
 sum has caught up, at the point which members with half of the weight have reached. With `at_least`
-it is also held back by the member that has done the least of its plan.
+it is also held back by the member that has done the least of its plan. In rounds, it is the end of
+the last round that is complete.
 
 All is counted in integers, so that a member alone takes exactly the steps of its plain script.
 """
@@ -216,6 +217,8 @@ class SwarmProgress:
     @staticmethod
     def _value(own: Work, others: Mapping[str, Work], further: int) -> int:
         members = own._replace(batches=own.batches + further), *others.values()
+        if own.seat.is_in_rounds:
+            return min(one.reached for one in members)
         work, weight = _sums(members)
         # rounded up, so that `value * plan // DONE` gives a lone member's batches back
         of_sums = min(-(-work * DONE // weight), _bound(members)[0])

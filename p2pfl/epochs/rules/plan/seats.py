@@ -31,6 +31,7 @@ class Seat(NamedTuple):
         proof: its signature of all but the successor.
         pass_batches, meets_every: if its trainer decides by scores, the batches of its plan in one
             pass through its loader, and between two evaluations; see `loop/trainer/plan.py`.
+            A member in rounds states 1 and 0, as no trainer does.
         most: the batches that it may take in this run; 0 if it has no limit.
     """
 
@@ -56,6 +57,11 @@ class Seat(NamedTuple):
     def plan(self) -> int:
         """The batches that its script would take alone."""
         return self.epochs * self.epoch_batches
+
+    @property
+    def is_in_rounds(self) -> bool:
+        """Whether it trains in rounds; see `rounds.py`."""
+        return self.pass_batches > 0 and not self.meets_every
 
 
 Seats = Annotated[tuple[Seat, ...], many(parsed(Seat), MEMBERS_MAX)]

@@ -3,7 +3,8 @@
 A member falls short if it has done under a tenth of its plan, or if it has taken no step for over a
 quarter of the run, up to a point in the last quarter. What it taught the model earlier has faded by
 then. Nor does the rest of a run make up for an absence of over half of it. In a run that was
-stopped early, these are shares of the part that has passed.
+stopped early, these are shares of the part that has passed. In rounds, a member falls short unless
+it has taken all its steps.
 
 Shorter absences and a split leave the end complete, since they cost nothing if the members' data
 are alike. No member can know that, so they are added up, and users are told.
@@ -95,6 +96,8 @@ def safe_until(work: Work) -> int:
 
 def is_little(work: Work, progress: int) -> bool:
     """Whether a member has done too little of its plan for this progress."""
+    if work.seat.is_in_rounds:
+        return work.reached < DONE
     return _LITTLE * work.batches * DONE < work.plan * progress
 
 
@@ -134,7 +137,7 @@ def taken_up(
     point = progress = max(one.reached for one in work.values())
     for one in work.values():
         if is_little(one, progress):
-            point = min(point, one.batches * DONE // one.plan)
+            point = min(point, one.reached, one.batches * DONE // one.plan)
         elif (away := absence(one, progress)) is not None:
             point = min(point, away[0])
         elif one.seat.node not in signers:

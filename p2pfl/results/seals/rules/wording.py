@@ -32,6 +32,7 @@ def limit_text(limited_by: str, bytes_sent: int) -> str:
     """Say of a member of a run by epochs what it has sent, and what has limited it."""
     why = {
         "line": "the line limited its updates",
+        "rounds": "waited for the others in each round",
         "distance": "its distance from the others set its pace",
     }.get(limited_by, "the processor set its pace")
     return f"sent {size_text(bytes_sent)}, and {why}"

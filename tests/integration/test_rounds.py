@@ -1,4 +1,4 @@
-"""A lockstep on real sockets with a key, its report and export, and Ctrl-C in a wait."""
+"""Rounds on real sockets with a key, its report and export, and Ctrl-C in a wait."""
 
 import json
 import signal
@@ -12,7 +12,7 @@ import torch
 
 import p2pfl
 from tests.cli.commands import output
-from tests.loop.lockstep import Point
+from tests.loop.rounds import Point
 from tests.loop.test_swarm import LOCAL
 
 TOKENS = torch.arange(24).view(2, 12)
@@ -31,7 +31,7 @@ def with_lora(base):
 
 
 def train_two(folder, make, rows=TOKENS, rate=0.01):
-    """Train two language models in lockstep, each on a row; return them."""
+    """Train two language models in rounds, each on a row; return them."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     output("key", "new", "--out", folder / "key")
@@ -40,7 +40,7 @@ def train_two(folder, make, rows=TOKENS, rate=0.01):
     def train(name, model, tokens, place):
         optimizer = torch.optim.AdamW(model.parameters(), rate)
         place |= {"name": name, "state_dir": folder / name}
-        with p2pfl.join("lockstep", model, optimizer, **options, **place) as swarm:
+        with p2pfl.join("rounds", model, optimizer, **options, **place) as swarm:
             for _ in range(10):
                 optimizer.zero_grad()
                 model(tokens, labels=tokens).loss.backward()
@@ -88,6 +88,6 @@ def test_ctrl_c_ends_a_wait_and_the_node_with_it(tmp_path, caplog):
     optimizer = torch.optim.SGD(model.parameters())
     options = {"members": 2, "steps": 5, "wait_minutes": 1, "state_dir": tmp_path, **LOCAL}
     with pytest.raises(KeyboardInterrupt):
-        p2pfl.join("lockstep", model, optimizer, **options)
+        p2pfl.join("rounds", model, optimizer, **options)
     assert "p2pfl-node" not in [thread.name for thread in threading.enumerate()]
     assert not optimizer._optimizer_step_pre_hooks

@@ -1,6 +1,6 @@
-"""A seeded search over locksteps with lost messages, NATs, pauses, kills and returns.
+"""A seeded search over runs in rounds with lost messages, NATs, pauses, kills and returns.
 
-    python -m tests.loop.lockstep_fuzz FIRST LAST
+    python -m tests.loop.rounds_fuzz FIRST LAST
 
 Every program must end in time, and all that end with a model must have the same.
 """
@@ -15,8 +15,8 @@ import numpy as np
 from p2pfl.errors import LockstepError
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.threads import sleep
-from tests.loop.lockstep import Point, assert_one_model, loop, start_host_without_data, until_round
 from tests.loop.programs import Loops
+from tests.loop.rounds import Point, assert_one_model, loop, start_host_without_data, until_round
 
 WAIT_S = 90.0
 """Long enough for a lossy network, so that only the dead are left out."""

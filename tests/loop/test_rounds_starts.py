@@ -1,4 +1,4 @@
-"""A lockstep gives a script the model that it means, or an error."""
+"""A run in rounds gives a script the model that it means, or an error."""
 
 import asyncio
 from contextlib import suppress
@@ -9,8 +9,8 @@ import torch
 
 from p2pfl.errors import LockstepError, PartialResultError, StateError
 from p2pfl.sim.threads import sleep
-from tests.loop.lockstep import Point, loop
 from tests.loop.programs import join
+from tests.loop.rounds import Point, loop
 
 
 @pytest.mark.parametrize("loader", "ab")
@@ -64,10 +64,10 @@ def test_a_script_that_failed_in_a_later_fold_does_not_rejoin_that_with_its_firs
     assert loops.play(script).seal.is_complete
 
 
-def test_a_member_that_is_restarted_alone_joins_a_later_fold_only_if_it_asks_to(loops):
+def test_a_member_that_is_restarted_alone_joins_a_later_fold_only_if_it_asks_to(loops, caplog):
     async def restarted():
         await loops.run("a", lambda: (loop([1, 1], 5)(), failing()))
-        with pytest.raises(LockstepError, match=r"b \(in experiment 2 of its program"):
+        with pytest.raises(LockstepError, match="has not begun"):
             await loops.run("a", loop([1, 1], 400, resume=False, wait_minutes=0.05))
         return await loops.run("a", loop([1, 1], 400, resume=True))
 
@@ -80,6 +80,7 @@ def test_a_member_that_is_restarted_alone_joins_a_later_fold_only_if_it_asks_to(
 
     a, b = loops.play(both)
     assert a.seal.model_id == b.seal.model_id
+    assert "such as another fold" in caplog.text
 
 
 @pytest.mark.parametrize("other", ["y", None])
@@ -112,7 +113,7 @@ def test_unrelated_weights_that_may_be_trained_do_not_begin(loops):
             point.ballast.data = torch.randn(300, generator=torch.Generator().manual_seed(seed))
             return point
 
-        with pytest.raises(LockstepError, match="unrelated first weights that may be trained"):
+        with pytest.raises(LockstepError, match="unrelated"):
             loop([1, 1], 5, model=model, wait_minutes=0.1)()
 
     loops.together(a=partial(member, 0), b=partial(member, 1))

@@ -1,18 +1,19 @@
-"""What loops in lockstep learn, and what `join(members=...)` accepts; in virtual time."""
+"""What loops in rounds learn, and what `join(members=...)` accepts; in virtual time."""
 
 import asyncio
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
-from p2pfl.errors import ConfigError, LockstepError
+from p2pfl.errors import ConfigError, LockstepError, RunError
+from p2pfl.sim.faults import Conditions
 from p2pfl.sim.threads import sleep
-from tests.loop.lockstep import RATE, Point, assert_one_model, loop
 from tests.loop.programs import Loops, join
+from tests.loop.rounds import RATE, Point, assert_one_model, loop, near
 
 EAST = [1.0, 0.0]
 NORTH = [0.0, 1.0]
@@ -29,11 +30,10 @@ def test_all_steps_of_all_members_add_up_to_one_sealed_model():
     loops = Loops(signs=True)
     outcomes = loops.together(a=loop(EAST, model=Slope), b=loop(NORTH, model=Slope))
     assert_one_model(outcomes)
-    assert outcomes[0].model.w.tolist() == pytest.approx([20 * RATE] * 2)
+    assert outcomes[0].model.w.tolist() == near([20 * RATE] * 2)
     for outcome, host in zip(outcomes, loops.world.hosts, strict=True):
         assert outcome.signers == ["a", "b"]
         assert not outcome.seal.defect(loops.world.signer("any").is_signed)
-        assert outcome.swarm.provenance.age == 40
         assert host.disk.listing().default == "sealed"
 
 
@@ -62,17 +62,60 @@ def test_very_unequal_steps_get_a_warning(loops, caplog):
 
 
 @pytest.mark.slow
-def test_a_loop_too_many_is_named_by_all_and_learns_why_it_has_no_run(loops, caplog):
+def test_a_loop_too_many_takes_part_in_the_remaining_rounds_and_all_are_told(loops, caplog):
     def third():
         sleep(2)
-        with pytest.raises(LockstepError) as error:
-            loop(EAST, wait_minutes=0.5)()
-        return str(error.value)
+        return loop(EAST)()
 
     slowly = {"after_step": lambda *_: sleep(0.5)}
-    *_, text = loops.together(a=loop(EAST, **slowly), b=loop(NORTH, **slowly), c=third)
-    assert caplog.text.count("this run has members=2 without c,") == 2
-    assert "a (its run has begun without this node)" in text
+    outcomes = loops.together(a=loop(EAST, **slowly), b=loop(NORTH, **slowly), c=third)
+    assert_one_model(outcomes)
+    assert caplog.text.count("members is 2, but 3 take part") == 3
+
+
+def network():
+    with torch.random.fork_rng():
+        torch.manual_seed(0)
+        return Network()
+
+
+class Network(nn.Sequential):
+    """Draws each member's batches from a generator of its own."""
+
+    def __init__(self):
+        super().__init__(nn.Linear(40, 600), nn.BatchNorm1d(600), nn.ReLU(), nn.Linear(600, 3))
+        self.batches = None
+
+    def forward(self, label):
+        self.batches = self.batches or torch.Generator().manual_seed(label)
+        scores = super().forward(torch.randn(8, 40, generator=self.batches) + label)
+        return nn.functional.cross_entropy(scores, torch.full((8,), label))
+
+
+@pytest.mark.slow
+def test_the_bits_depend_neither_on_speeds_nor_on_the_line_nor_on_the_nodes_ids():
+    def weights(seed, step_s, conditions=None):
+        loops = Loops(seed, conditions)
+        for name, seconds in zip("abc", step_s, strict=True):
+            loops.host(name, seconds)
+        options = {"members": 3, "model": network, "optimizer": torch.optim.AdamW}
+        programs = {name: loop(at, 17 + 4 * at, **options) for at, name in enumerate("abc")}
+        assert_one_model(outcomes := loops.together(**programs))
+        return outcomes[0].weights.tobytes()
+
+    lossy = Conditions(latency_s=0.03, latency_sigma=1.0, loss_probability=0.05, fifo=False)
+    assert weights(0, (0.001, 0.001, 0.2)) == weights(1, (0.1, 0.002, 0.02), lossy)
+
+
+def test_a_member_alone_ends_with_the_bits_of_its_plain_script(loops):
+    plain = Point()
+    optimizer = torch.optim.SGD(plain.parameters(), RATE)
+    for _ in range(20):
+        optimizer.zero_grad()
+        plain(EAST).backward()
+        optimizer.step()
+    (outcome,) = loops.together(a=loop(EAST, members=1))
+    assert torch.equal(outcome.model.w, plain.w)
 
 
 def test_a_program_that_exits_well_after_its_last_step_signs(loops):
@@ -97,34 +140,18 @@ def test_a_score_after_surplus_steps_is_not_signed(loops):
     assert [one.scores for one in first.seal.receipts] == [(), ()]
 
 
-def test_members_pull_equally_whatever_their_steps_and_rates(loops):
+def test_members_pull_equally_whatever_their_steps(loops):
+    outcomes = loops.together(a=loop(EAST, 20, model=Slope), b=loop(NORTH, 8, model=Slope))
+    assert_one_model(outcomes)
+    assert outcomes[0].model.w.tolist() == near([(20 + 8) / 2 * RATE] * 2)
+
+
+def test_unequal_learning_rates_get_a_warning(loops, caplog):
     def fast(values):
-        return torch.optim.SGD(values, 3 * RATE)
+        return torch.optim.SGD(values, 5 * RATE)
 
-    outcomes = loops.together(
-        a=loop(EAST, 20, model=Slope), b=loop(NORTH, 8, model=Slope, optimizer=fast)
-    )
-    assert_one_model(outcomes)
-    assert outcomes[0].model.w.tolist() == pytest.approx([(20 + 24) / 2 * RATE] * 2)
-
-
-def test_a_warm_up_from_rate_0_counts_the_rates_that_the_steps_have_had(loops):
-    def warming(values):
-        optimizer = torch.optim.SGD(values, RATE)
-        schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: max(step - 5, 0) / 10)
-        schedules.append(schedule)
-        step = optimizer.step
-        optimizer.step = lambda: (step(), schedule.step())
-        optimizer.step._wrapped_by_lr_sched = True
-        return optimizer
-
-    schedules = []
-    outcomes = loops.together(
-        a=loop(EAST, 15, model=Slope, optimizer=warming), b=loop(NORTH, 15, model=Slope)
-    )
-    assert_one_model(outcomes)
-    together = (sum(range(10)) / 10 + 10) / 2 * RATE
-    assert outcomes[0].model.w.tolist() == pytest.approx([together, together + 5 * RATE])
+    loops.together(a=loop(EAST, 100), b=loop(NORTH, 100, optimizer=fast))
+    assert "learning rate" in caplog.text
 
 
 def test_weight_decay_shrinks_unused_weights_by_the_steps_of_all(loops):
@@ -149,11 +176,6 @@ def test_bfloat16_loops_end_equal_and_their_rounding_is_not_taken_for_an_update(
     outcomes = loops.together(a=loop([1.0, 0.3], model=model), b=loop([0.0, 0.0], model=model))
     assert_one_model(outcomes)
     assert outcomes[0].model.w.tolist() == pytest.approx([20 * RATE, 6 * RATE], rel=0.08)
-    assert outcomes[1].swarm._session.loop._own.position.terms
-    assert sorted(t.update.nbytes for t in outcomes[1].swarm._session.loop._own.position.terms) == [
-        16,
-        16 + 64,
-    ]
 
 
 def test_running_statistics_are_averaged_and_not_added(loops):
@@ -171,18 +193,19 @@ def test_running_statistics_are_averaged_and_not_added(loops):
     assert (norm.running_mean.item(), norm.running_var.item()) == pytest.approx((3, 8), rel=1e-3)
 
 
-def test_an_evaluation_within_a_round_sees_the_common_model_and_loses_no_step(loops):
+@pytest.mark.parametrize("call", ["mixed", "sync"])
+def test_an_evaluation_within_a_round_sees_the_common_model_and_loses_no_step(loops, call):
     seen = []
 
     def evaluate(step, model, swarm):
         if step == 8:
-            with swarm.mixed():
+            with swarm.mixed() if call == "mixed" else nullcontext(swarm.sync()):
                 seen.extend(model.w.tolist())
 
     outcomes = loops.together(
         a=loop(EAST, model=Slope, after_step=evaluate), b=loop(NORTH, model=Slope)
     )
-    assert seen == pytest.approx([5 * RATE] * 2)
+    assert seen == near([5 * RATE] * 2)
     assert outcomes[0].model.w.tolist() == pytest.approx([20 * RATE] * 2, rel=0.02)
 
 
@@ -206,8 +229,8 @@ def test_different_first_weights_are_replaced_by_the_oldest_and_the_user_is_told
     outcomes = loops.together(
         a=loop(EAST, model=Slope), b=loop(NORTH, model=lambda: Slope(7.0), age=100)
     )
-    assert outcomes[0].model.w.tolist() == pytest.approx([7 + 20 * RATE] * 2)
-    assert "the members began with different weights; all start from those of b" in caplog.text
+    assert outcomes[0].model.w.tolist() == near([7 + 20 * RATE] * 2)
+    assert "first weights differ, so this one has taken those from b" in caplog.text
 
 
 def test_a_round_that_is_not_finite_is_dropped_and_spoils_nobody(loops, caplog):
@@ -219,8 +242,8 @@ def test_a_round_that_is_not_finite_is_dropped_and_spoils_nobody(loops, caplog):
         a=loop(EAST, model=Slope), b=loop(NORTH, model=Slope, after_step=spoil)
     )
     assert_one_model(outcomes)
-    assert outcomes[0].model.w.tolist() == pytest.approx([20 * RATE] * 2)  # by its stand-in
-    assert "not finite; its steps of this round are dropped" in caplog.text
+    assert outcomes[0].model.w.tolist() == near([20 * RATE, 15 * RATE])
+    assert "not finite; the update was dropped" in caplog.text
 
 
 def test_steps_beyond_the_announced_ones_stay_out_of_the_result(loops, caplog):
@@ -238,7 +261,7 @@ def test_a_second_run_starts_from_the_programs_weights_and_replaces_the_result(l
         return outcomes
 
     outcomes = loops.play(script)
-    assert outcomes[0].model.w.tolist() == pytest.approx([10 * RATE] * 2)
+    assert outcomes[0].model.w.tolist() == near([10 * RATE] * 2)
     assert outcomes[0].seal.candidate.run == 2
     listing = loops.host("a").disk.listing()
     assert listing.find(listing.default).id == outcomes[0].seal.model_id
@@ -250,36 +273,45 @@ def test_a_late_member_is_waited_for_and_the_other_says_so(loops, caplog):
         return loop(NORTH)()
 
     assert_one_model(loops.together(a=loop(EAST), b=late))
-    assert caplog.text.count("waiting for 1 more member, 30 min at most; here: a") == 2
+    assert "waiting for 1 more member; here: a" in caplog.text
 
 
 @pytest.mark.slow
 def test_a_slow_member_is_named_once_a_minute_and_not_in_every_round(loops, caplog):
     loops.together(a=loop(EAST), b=loop(NORTH, after_step=lambda *_: sleep(2)))
-    assert caplog.messages == ["waiting for b in round 1 of 4, 30 min at most"]
+    assert caplog.messages == ["waiting for b to end this round, 30 min at most"]
 
 
-def test_who_does_not_count_is_named_with_the_reason_until_the_time_is_up(loops):
+@pytest.mark.parametrize(
+    ("other", "text"),
+    [
+        ({"members": 3}, "theirs 'members=3,"),
+        ({"round_steps": 2}, "theirs 'members=2, round_steps=2,"),
+        ({"optimizer": torch.optim.Adam}, "add_updates=True, Adam'"),
+    ],
+)
+def test_members_with_other_terms_do_not_begin_and_are_told_why(loops, other, text):
     def waiting(**options):
-        def program():
-            with pytest.raises(LockstepError) as error:
-                loop(EAST, **options)()
-            return str(error.value)
+        with pytest.raises(LockstepError) as error:
+            loop(EAST, wait_minutes=0.1, **options)()
+        return str(error.value)
 
-        return program
+    error, _ = loops.together(a=waiting, b=lambda: waiting(**other))
+    assert error.startswith("the run has not begun") and text in error
 
-    def gossiping():
-        with join(Point()):
-            sleep(20)
 
-    text, *_ = loops.together(
-        a=waiting(wait_minutes=0.2),
-        b=waiting(wait_minutes=0.3, members=3),
-        c=waiting(wait_minutes=0.3, optimizer=torch.optim.Adam),
-        d=gossiping,
-    )
-    assert text.startswith("the lockstep has not begun: waiting for 1 more member")
-    assert "b (members=3), c (Adam in place of SGD), d (no training loop with members=" in text
+def test_a_member_in_rounds_and_one_without_do_not_begin(loops):
+    def in_rounds():
+        with pytest.raises(LockstepError, match="only this member has joined with members="):
+            loop(EAST)()
+
+    def by_steps():
+        model = Point()
+        swarm = join(model, torch.optim.SGD(model.parameters()), wait_minutes=0.2)
+        with pytest.raises(RunError, match="only a has joined with members="), swarm:
+            list(swarm.steps(20, wait_for=2))
+
+    loops.together(a=in_rounds, b=by_steps)
 
 
 @pytest.mark.parametrize(
@@ -292,7 +324,7 @@ def test_who_does_not_count_is_named_with_the_reason_until_the_time_is_up(loops)
         ({"add_updates": "yes"}, "add_updates is 'yes'"),
         ({"members": None}, "give members= too"),
         ({"members": 0}, "members"),
-        ({"members": 17}, "expected at most 16"),
+        ({"members": 51}, "expected at most 50"),
         ({"privacy": {"epsilon": 3}}, "does not work with privacy"),
         ({"fault_model": "byzantine"}, "no robust mode"),
         ({"data_plan": "1GB/month"}, "data plan"),

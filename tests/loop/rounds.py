@@ -1,10 +1,11 @@
-"""Small torch loops in lockstep, each on a simulated host."""
+"""Small torch loops in rounds, each on a simulated host."""
 
 import asyncio
 from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
+import pytest
 import torch
 from torch import nn
 
@@ -49,6 +50,11 @@ class Outcome:
         return sorted(site.name for site in self.seal.candidate.sites)
 
 
+def near(values, runs=1):
+    """Up to the rounding of each run's last update, at most 4 % of its five steps."""
+    return pytest.approx(values, abs=runs * 0.041 * 5 * RATE)
+
+
 def loop(target, steps=20, *, model=Point, optimizer=None, after_step=None, stops=None, **options):
     """Return a program; `after_step` gets the number of steps taken, the model and the swarm."""
 
@@ -84,12 +90,15 @@ def start_host_without_data(loops, name="host"):
     loops.world.start(loops.host(name), Program(follower.first_learner(), config, follower))
 
 
-async def until_round(host, number):
-    """Wait until a host's member has the model after so many rounds."""
+async def until_round(host, number, round_steps=5):
+    """Wait until a host's member has the model after so many rounds of that length."""
 
     def reached():
-        rounds = host.node and host.node.lockstep.rounds
-        return rounds and rounds.own.plan and rounds.own.position.round >= number
+        run = host.node and host.node.current_run
+        if not (run and run.progress.own.batches):
+            return False
+        has_whole_round = not run.member.lagging()
+        return has_whole_round and run.progress.own.batches >= number * round_steps
 
     while not reached():  # noqa: ASYNC110
         await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Lockstep with pretrained models from the Hugging Face Hub, and a longer seeded search."""
+"""Rounds with pretrained models from the Hugging Face Hub, and a longer seeded search."""
 
 import json
 import runpy
@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from tests.cli.commands import output
-from tests.integration.test_lockstep import train_two, with_lora
-from tests.loop import lockstep_fuzz
+from tests.integration.test_rounds import train_two, with_lora
+from tests.loop import rounds_fuzz
 from tests.loop.test_swarm import LOCAL
 
 transformers = pytest.importorskip("transformers", reason="transformers is not installed")
@@ -20,7 +20,7 @@ GPT2 = "distilbert/distilgpt2"
 
 @pytest.mark.parametrize("seed", range(3, 16))
 def test_loss_kills_and_returns_end_in_one_model(seed):
-    lockstep_fuzz.play(seed)
+    rounds_fuzz.play(seed)
 
 
 @pytest.mark.filterwarnings("ignore::UserWarning:peft")

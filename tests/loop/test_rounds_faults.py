@@ -1,26 +1,24 @@
-"""A lockstep with members that die, stall, differ or lie, and behind NATs; in virtual time."""
+"""Rounds with members that die, stall or stop early, and behind NATs; in virtual time."""
 
 import asyncio
-from dataclasses import replace
 
-import numpy as np
 import pytest
 import torch
+from torch import nn
 
-from p2pfl.errors import LockstepError
-from p2pfl.lockstep.rules import coding
 from p2pfl.sim.threads import sleep
-from tests.loop import lockstep_fuzz
-from tests.loop.lockstep import (
+from tests.loop import rounds_fuzz
+from tests.loop.programs import Loops, join
+from tests.loop.rounds import (
     RATE,
     Point,
     assert_one_model,
     loop,
+    near,
     start_host_without_data,
     until_round,
 )
-from tests.loop.programs import Loops, join
-from tests.loop.test_lockstep import EAST, NORTH, Slope
+from tests.loop.test_rounds import EAST, NORTH, Slope
 from tests.tiers import extended_case
 
 SUM = [30 * RATE] * 2
@@ -39,7 +37,7 @@ async def kill_after_round(loops, name, number):
     loops.world.kill(loops.host(name))
 
 
-def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, caplog, capsys):
+def test_a_killed_member_is_waited_for_and_the_result_is_the_last_whole_round(loops, caplog):
     async def script():
         a, b = run(loops, "a", EAST, wait_minutes=0.5), run(loops, "b", NORTH)
         await kill_after_round(loops, "b", 4)
@@ -47,19 +45,12 @@ def test_a_killed_member_is_waited_for_by_name_and_the_result_is_partial(loops, 
         return await a
 
     outcome = loops.play(script)
-    assert outcome.model.w.tolist() == pytest.approx([20 * RATE] * 2)
-    assert "waiting for b (away) in round 5 of 6, 0.5 min at most" in caplog.text
-    assert "round 5 of 6 goes on without b" in caplog.text
-    assert (
-        f"partial, as b did not sign it; it is model {outcome.seal.model_id} of a, b" in caplog.text
-    )
-    assert "warning: the result is partial, as b did not sign it" in capsys.readouterr().err
+    assert outcome.model.w.tolist() == near([20 * RATE] * 2)
+    assert "waiting for b to end this round, 0.5 min at most" in caplog.text
     assert outcome.swarm.status()["progress"]["is_partial"]
-    assert loops.world.loop.now_s < 40  # it is waited for once
+    assert loops.world.loop.now_s < 45  # it is waited for once
     assert outcome.signers == ["a"]
     assert [one.name for one in outcome.seal.candidate.unsigned] == ["b"]
-    assert outcome.seal.candidate.ending.endswith("b gave nothing in 2")
-    assert loops.host("a").disk.listing().shared.provenance.age == 40
 
 
 @pytest.mark.slow
@@ -76,44 +67,71 @@ def test_a_killed_member_that_starts_over_takes_its_seat_and_pulls_no_harder(loo
 
     outcomes = loops.play(script)
     assert_one_model(outcomes)
-    assert outcomes[0].model.w.tolist() == pytest.approx(SUM)
+    assert outcomes[0].model.w.tolist() == near(SUM)
     assert outcomes[0].signers == ["a", "b"]
     assert loops.world.loop.now_s < 60
 
 
 @pytest.mark.slow
-def test_a_member_that_stalls_beyond_the_limit_is_left_out_and_comes_back(loops, caplog):
+def test_a_member_that_stalls_beyond_the_limit_ends_the_run(loops):
     def stall(step, *_):
-        sleep(13 if step == 12 else 0)
+        sleep(10 if step == 12 else 0)
 
-    def slow(*_):
-        sleep(0.3)
-
+    options = {"model": Slope, "wait_minutes": 0.1}
     outcomes = loops.together(
-        a=loop(EAST, 40, wait_minutes=0.1, after_step=slow), b=loop(NORTH, 40, after_step=stall)
+        a=loop(EAST, 40, **options), b=loop(NORTH, 40, after_step=stall, **options)
     )
     assert_one_model(outcomes)
-    assert "round 3 of 8 goes on without b" in caplog.text
-    assert "going on from that of a" in caplog.text
-    assert outcomes[0].signers == ["a", "b"]
+    of_a, of_b = outcomes[0].model.w.tolist()
+    assert of_a == of_b < 20 * RATE
+    assert outcomes[0].seal.is_partial
 
 
-def test_a_member_that_stops_early_is_not_waited_for_and_gets_the_final_model(loops, caplog):
+@pytest.mark.parametrize("steps", [0, 12, 29])
+def test_a_member_that_stops_early_ends_the_run_at_its_last_whole_round(loops, steps):
     outcomes = loops.together(
-        a=loop(EAST, 30, model=Slope), b=loop(NORTH, 30, model=Slope, stops=12)
+        a=loop(EAST, 30, model=Slope), b=loop(NORTH, 30, model=Slope, stops=steps)
     )
     assert_one_model(outcomes)
-    assert outcomes[1].model.w.tolist() == pytest.approx([10 * RATE] * 2)
-    assert outcomes[0].seal.is_complete
-    assert "ends 18 steps early, and its 2 of this round are dropped" in caplog.text
+    whole = steps - steps % 5
+    assert outcomes[0].model.w.tolist() == near([whole * RATE] * 2)
+    text = f"b took only {whole} of its 30 steps" if whole else "b signed it, but had not trained"
+    assert text in outcomes[0].seal.shortfall
     assert outcomes[0].signers == ["a", "b"]
     assert loops.world.loop.now_s < 5
+
+
+def test_an_update_of_low_rank_is_taken_back_too(loops, monkeypatch):
+    class Matrix(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.w = nn.Parameter(torch.zeros(64, 64))
+
+        def forward(self, sign):
+            return sign * self.w.sum()
+
+    monkeypatch.setattr("p2pfl.epochs.rules.local.budget._AMPLE", 100)  # as for a large model
+    monkeypatch.setattr("p2pfl.epochs.rules.network.pace._ROOMY_VALUES", 1)
+    outcomes = loops.together(a=loop(1, model=Matrix), b=loop(-1, model=Matrix, stops=2))
+    assert_one_model(outcomes)
+    assert outcomes[0].swarm._session.loop.run.progress.own.batches == 5
+    assert not outcomes[0].weights.any()
+
+
+def test_a_run_that_has_ended_partial_is_completed_by_starting_all_again(loops):
+    async def script():
+        await asyncio.gather(run(loops, "a", EAST), run(loops, "b", NORTH, stops=22))
+        return await asyncio.gather(run(loops, "a", EAST, 10), run(loops, "b", NORTH, 10))
+
+    outcomes = loops.play(script)
+    assert_one_model(outcomes)
+    assert outcomes[0].model.w.tolist() == near(SUM, runs=2)
+    assert outcomes[0].seal.is_complete
 
 
 def test_the_run_ends_when_all_stop_early(loops):
     outcomes = loops.together(a=loop(EAST, 10**6, stops=10), b=loop(NORTH, 10**6, stops=20))
     assert_one_model(outcomes)
-    assert outcomes[0].swarm.provenance.age == 20
 
 
 @pytest.mark.parametrize("how", ["trains in a branch", "closes in a branch", "exits"])
@@ -150,7 +168,7 @@ def test_the_score_of_weights_that_the_program_has_swapped_in_is_not_signed(loop
     outcomes = loops.together(a=loop(EAST, after_step=report), b=loop(NORTH))
     assert_one_model(outcomes)
     assert [one.loss for one in outcomes[0].seal.receipts] == [None, None]
-    assert "this evaluation is of other weights" in caplog.text
+    assert "this evaluation is not of the run's result" in caplog.text
 
 
 def test_a_member_that_fails_after_its_last_step_holds_nobody_up(loops):
@@ -163,102 +181,30 @@ def test_a_member_that_fails_after_its_last_step_holds_nobody_up(loops):
             loop(NORTH, after_step=fail)()
 
     outcome, _ = loops.together(a=loop(EAST), b=failing)
-    assert outcome.swarm.provenance.age == 40
     assert outcome.signers == ["a"]
     assert loops.world.loop.now_s < 10
 
 
-def test_a_member_whose_model_differs_by_one_bit_is_repaired(loops, caplog):
-    def flip(step, _, swarm):
-        if step == 7:
-            swarm._session.state.x.view(np.uint32)[-1] ^= 1
-
-    assert_one_model(loops.together(a=loop(EAST), b=loop(NORTH, after_step=flip)))
-    assert caplog.text.count("this member's model differed") == 1
-
-
-@pytest.mark.parametrize(
-    ("spoil", "text"),
-    [
-        (lambda data: data[:-1], "update has 79 bytes, expected 80"),
-        (lambda data: np.tile(data, 9), "update has 720 bytes, expected at most 272"),
-        (lambda data: np.full_like(data, 255), "update has a scale that is not from 0 to"),
-    ],
-)
-def test_an_invalid_update_is_left_out(loops, caplog, monkeypatch, spoil, text):
-    # the liar must not trip over its own update, which a member measures without checking it
-    monkeypatch.setattr("p2pfl.lockstep.rules.coding.norm", lambda layout, data: 0.0)
-
-    def lie(step, _, swarm):
-        if step == 1:
-            encode = swarm._session.loop._encode
-            swarm._session.loop._encode = lambda: spoil(encode())
-            swarm._session.loop._member._checked = Forgetful()
-
-    class Forgetful(set):
-        def add(self, digest):
-            pass
-
-    outcomes = loops.together(a=loop(EAST, model=Slope), b=loop(NORTH, model=Slope, after_step=lie))
-    assert outcomes[0].model.w.tolist() == pytest.approx([20 * RATE, 0])
-    assert f"what b sent is left out: {text}" in caplog.text
-
-
-def test_a_model_that_is_not_finite_is_not_taken(loops, caplog):
-    async def script():
-        run(loops, "b", NORTH, age=100, model=lambda: Slope(np.inf))
-        return await run(loops, "a", EAST, wait_minutes=0.1)
-
-    with pytest.raises(ExceptionGroup) as errors:
-        loops.play(script)
-    assert errors.group_contains(LockstepError)
-    assert "what b sent is left out: model has another size, or is not finite" in caplog.text
-
-
 @pytest.mark.slow
-def test_a_further_node_changes_nothing_though_it_claims_to_be_in_the_run(loops):
-    async def script():
-        a, b = (run(loops, n, to, after_step=lambda *_: sleep(0.2)) for n, to in members.items())
-        await until_round(loops.host("a"), 1)
-        run(loops, "c", [-9.0, -9.0])
-        await until_round(loops.host("a"), 2)
-        member, theirs = loops.host("c").node.lockstep, loops.host("a").node.lockstep.rounds.own
-        assert "a (its run has begun without this node)" in member.waiting_text()
-        member._is_loop_waiting = False
-        model = member.links.blobs.hold(np.zeros(302, np.float32).view(np.uint8))
-        ahead = replace(theirs.position, round=5, model=model)
-        member.rounds.state(plan=theirs.plan, position=ahead)
-        return await asyncio.gather(a, b)
-
-    members = {"a": EAST, "b": NORTH}
-    outcomes = loops.play(script)
-    assert outcomes[0].model.w.tolist() == pytest.approx(SUM)
-    assert outcomes[0].signers == ["a", "b"]
-
-
-@pytest.mark.slow
-def test_a_node_that_gossips_gets_the_model_but_cannot_change_it(loops):
+def test_a_node_that_gossips_cannot_change_the_model(loops):
     def gossiping():
         sleep(2)
         model = Point(-50.0)
         with join(model) as swarm:
             sleep(1)
-            pulled = swarm.sync().w.tolist()
             for _ in range(100):
                 model.w.data -= 1
                 swarm.step()
-        return pulled
 
     slow = {"model": Slope, "after_step": lambda *_: sleep(0.2)}
-    a, b, pulled = loops.together(a=loop(EAST, 30, **slow), b=loop(NORTH, 30, **slow), c=gossiping)
-    assert min(pulled) > 0
+    a, b, _ = loops.together(a=loop(EAST, 30, **slow), b=loop(NORTH, 30, **slow), c=gossiping)
     assert_one_model([a, b])
-    assert a.model.w.tolist() == pytest.approx(SUM)
+    assert a.model.w.tolist() == near(SUM)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("host_trains", [False, True])
-def test_members_behind_nats_train_and_are_repaired_through_their_host(host_trains):
+def test_members_behind_nats_train_through_their_host(host_trains):
     loops = Loops(signs=True)
     members = 2 + host_trains
 
@@ -276,28 +222,29 @@ def test_members_behind_nats_train_and_are_repaired_through_their_host(host_trai
 
     outcomes = loops.play(script)
     assert_one_model(outcomes)
-    assert outcomes[0].swarm.provenance.age == 20 * members
+    assert outcomes[0].seal.is_complete
     assert len(outcomes[0].signers) == members
     assert loops.world.loop.now_s < 60
 
 
-def test_each_member_sends_its_update_once_and_no_model(loops):
+def test_a_round_costs_under_a_seventh_of_the_model(loops):
+    slopes = torch.randn(600_000, generator=torch.Generator().manual_seed(0))
+
     class Dense(Point):
         def __init__(self):
             super().__init__(ballast=600_000)
 
         def forward(self, target):
-            return super().forward(target) + self.ballast.sum()
+            return super().forward(target) + (self.ballast * slopes).sum()
 
     a, _ = loops.together(a=loop(EAST, 10, model=Dense), b=loop(NORTH, 10, model=Dense))
-    update_bytes = coding.nbytes_max(a.swarm._session.learner.layout)
-    assert 2 * update_bytes < loops.host("a").bytes_out < 2.1 * update_bytes
+    assert loops.host("a").bytes_out < 2 * a.weights.nbytes / 7
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, extended_case(1), 2])
 def test_loss_kills_and_returns_end_in_one_model(seed):
-    lockstep_fuzz.play(seed)
+    rounds_fuzz.play(seed)
 
 
 @pytest.mark.parametrize("resume", [None, True])

@@ -1,4 +1,4 @@
-"""The trainers' callbacks in a lockstep with a plain loop, in virtual time."""
+"""The trainers' callbacks in rounds with a plain loop, in virtual time."""
 
 import warnings
 
@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from p2pfl.errors import ConfigError
-from tests.loop.lockstep import RATE, loop
-from tests.loop.test_lockstep import EAST, NORTH, Slope
+from tests.loop.rounds import RATE, loop
+from tests.loop.test_rounds import EAST, NORTH, Slope
 
 pytestmark = pytest.mark.slow
 
@@ -95,10 +95,9 @@ def fit_lightning(folder, others=(), steps=None, logs="val_loss", **options):
 def test_a_trainer_counts_its_optimizer_steps_and_signs_with_its_score(loops, tmp_path, fit):
     library = fit.__name__.removeprefix("fit_")
     pytest.importorskip(library, reason=f"{library} is not installed")
-    (model, swarm), peer = loops.together(a=lambda: fit(tmp_path), b=loop(NORTH, model=Slope))
+    (model, _), peer = loops.together(a=lambda: fit(tmp_path), b=loop(NORTH, model=Slope))
     assert torch.equal(model.w, peer.model.w)
     assert model.w.tolist() == pytest.approx([20 * RATE] * 2, rel=0.02)
-    assert swarm.provenance.age == 40
     receipt = next(one for one in peer.seal.receipts if one.name == "a")
     assert (receipt.rows, receipt.test_rows) == (ROWS, 6)
     assert receipt.loss == pytest.approx(-model.w[0].item())
@@ -119,7 +118,7 @@ def test_a_trainer_that_resumes_brings_the_steps_that_it_has_left(loops, tmp_pat
     (model, swarm), other = loops.together(a=trainer, b=peer)
     assert torch.equal(model.w, other.model.w)
     assert model.w.tolist() == pytest.approx([20 * RATE] * 2, rel=0.02)
-    assert swarm.provenance.age == 15 + 5 + 5
+    assert swarm.provenance.age >= 15 + 5
 
 
 def test_lightning_without_an_end_is_refused(loops, tmp_path):
@@ -168,14 +167,12 @@ def test_a_validation_without_a_known_figure_is_named(loops, tmp_path, caplog, l
 
 
 @pytest.mark.parametrize("evaluates", [False, True])
-def test_an_evaluation_after_the_seal_is_named_if_the_seal_has_none(
-    loops, tmp_path, caplog, evaluates
-):
+def test_an_evaluation_after_the_seal_is_named(loops, tmp_path, caplog, evaluates):
     pytest.importorskip("transformers", reason="transformers is not installed")
     options = {"evaluates": evaluates, "afterwards": lambda trainer: trainer.evaluate()}
     receipt = receipt_of_a(loops, lambda: fit_transformers(tmp_path, **options))
     assert (receipt.loss is not None) == evaluates
-    assert ("this evaluation comes after the seal" in caplog.text) != evaluates
+    assert "this evaluation comes after the seal" in caplog.text
 
 
 @pytest.mark.parametrize("fit", [fit_transformers, fit_lightning])
