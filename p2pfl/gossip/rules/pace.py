@@ -65,8 +65,10 @@ class Pace:
     Args:
         cues: of the learner, if it has some.
         is_loop: whether that is a loop of the user's, which cannot be made to wait.
-        by_epochs: whether a run by epochs takes the cycles. Its updates have a pace of their own,
-            so here only `SHARE` counts.
+        is_small: whether its model is one chunk. Such cycles are cheap, and longer ones cost a
+            point (`board.py script-joined`), so only `SHARE` counts.
+        by_epochs: whether a run by epochs takes the cycles. Likewise, since its updates have a
+            pace of their own.
         cpu_clock: seconds for which the node's thread has computed.
 
     Attributes:
@@ -86,6 +88,7 @@ class Pace:
         cues: Cues | None = None,
         *,
         is_loop: bool = False,
+        is_small: bool = False,
         by_epochs: bool = False,
         cpu_clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
@@ -95,7 +98,8 @@ class Pace:
         if train.steps_max == 1:  # a target cannot change such cycles, so no budget may count on it
             train = train.model_copy(update={"cycle_target_s": "auto"})
         self._train = train
-        self._cues, self._by_epochs, self.are_alike = cues, by_epochs, False
+        self._cues, self._is_small, self._by_epochs = cues, is_small, by_epochs
+        self.are_alike = False
         # without cues, nothing but its count of steps would end a cycle
         self._is_loop = is_loop = is_loop and cues is not None
         is_auto = train.is_auto("cycle_target_s")
@@ -178,7 +182,7 @@ class Pace:
     def _training_s(self) -> float:
         """What the measured costs ask for."""
         by_share_s = self.cost_s / SHARE - self.cost_s
-        if self._by_epochs:
+        if self._is_small or self._by_epochs:
             return by_share_s
         balanced_s = BALANCED_STEPS * math.sqrt(self.cost_s * self.step_s)
         return max(balanced_s, by_share_s if self.are_alike else min(by_share_s, _MOMENT_S))

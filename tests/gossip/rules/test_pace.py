@@ -49,7 +49,7 @@ def test_with_like_data_they_train_until_the_cost_is_its_share_of_the_cycle(cost
         assert cost_s / (cost_s + training_s) == pytest.approx(SHARE, rel=0.02)
 
 
-def test_slow_steps_are_not_each_followed_by_a_costly_exchange_except_in_a_run_by_epochs():
+def test_slow_steps_are_not_each_followed_by_a_costly_exchange_except_by_epochs_or_for_a_small_model():
     def steps_of(**options):
         pace = Pace(NodeConfig(), **options)
         for _ in range(5):
@@ -57,7 +57,7 @@ def test_slow_steps_are_not_each_followed_by_a_costly_exchange_except_in_a_run_b
             pace.end_cycle(1, 1.0)
         return pace.begin_cycle(0)
 
-    assert (steps_of(), steps_of(by_epochs=True)) == (3, 1)
+    assert (steps_of(), steps_of(by_epochs=True), steps_of(is_small=True)) == (3, 1, 1)
 
 
 def test_keys_that_are_set_take_precedence():
