@@ -24,7 +24,8 @@ from p2pfl.gossip.rules.pace import Pace, asked_exchanges
 RANK = 12
 """The least. Half of it loses long runs."""
 _HIGHER_RANKS = 24, 48
-_RANK_PER_STEP = 3
+_RANK_PER_STEP = 4
+"""With 3, a recommender's embeddings lose a point (`board.py recommender-fast-4`)."""
 _NEAR_STEPS = 16
 """After more, the model as it is learns faster than in the near codec."""
 _HEADER_BYTES = 1000

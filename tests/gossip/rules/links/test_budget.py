@@ -45,7 +45,7 @@ def test_a_long_round_trip_lengthens_the_cycle_and_so_makes_room_on_the_line():
 
 
 def test_a_faster_line_never_gets_a_longer_cycle_or_a_lower_rank_and_from_some_rate_on_no_more():
-    pace = pace_of(8, 0.1)
+    pace = pace_of(6, 0.1)
     budget = budget_of(NodeConfig(), LARGE)
     choices = [budget.choose(10 ** (power / 4), 0.002, pace) for power in range(16, 40)]
     assert {one.codec for one in choices} == {LOW_RANK}
@@ -82,8 +82,8 @@ def test_a_model_that_gains_little_has_no_budget(layout):
 
 def test_the_rank_follows_the_steps_and_a_long_cycle_gets_the_whole_model_except_on_a_device():
     budget = budget_of(NodeConfig(), LARGE)
-    choices = [budget.choose(math.inf, 0.002, pace_of(steps, 1.0)) for steps in (4, 8, 16, 20)]
-    assert [one.rank or one.codec for one in choices] == [12, 24, 48, "float32"]
+    choices = [budget.choose(math.inf, 0.002, pace_of(steps, 1.0)) for steps in range(3, 20, 3)]
+    assert [one.rank or one.codec for one in choices] == [12, 24, 48, 48, NEAR, "float32"]
     budget.has_whole = False
     assert budget.choose(math.inf, 0.002, pace_of(20, 1.0)).rank == 48
 
