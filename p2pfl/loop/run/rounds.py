@@ -145,7 +145,8 @@ class RoundsLoop(EpochsLoop):
         member = self.run.member
 
         def is_decided() -> bool:
-            return member.is_settled and all(one.has_stopped for one in member.lagging())
+            here = (one for one in member.lagging() if one.seat.key in member.present)
+            return member.is_settled and all(one.has_stopped for one in here)
 
         async def is_incomplete() -> bool:
             return bool(member.lagging())
