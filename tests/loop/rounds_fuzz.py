@@ -87,7 +87,7 @@ def play(seed):
     assert all(outcomes[name] for name in survivors)
     assert_one_model([outcome for outcome in outcomes.values() if outcome])
     seal = outcomes[names[0]].seal
-    assert names[0] in seal.trainers.values()
+    assert names[0] in seal.signers.values()  # it may be of no round, if one has stopped at once
     assert seal.is_partial or sorted(seal.trainers.values()) == list(names)
     return outcomes
 

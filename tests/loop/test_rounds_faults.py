@@ -81,10 +81,8 @@ def test_a_member_that_stalls_beyond_the_limit_ends_the_run(loops):
     outcomes = loops.together(
         a=loop(EAST, 40, **options), b=loop(NORTH, 40, after_step=stall, **options)
     )
-    assert_one_model(outcomes)
-    of_a, of_b = outcomes[0].model.w.tolist()
-    assert of_a == of_b < 20 * RATE
-    assert outcomes[0].seal.is_partial
+    assert outcomes[0].model.w.tolist() == near([10 * RATE] * 2)
+    assert all(one.seal.is_partial for one in outcomes)
 
 
 @pytest.mark.parametrize("steps", [0, 12, 29])
@@ -242,7 +240,7 @@ def test_a_round_costs_under_a_seventh_of_the_model(loops):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [0, extended_case(1), 2])
+@pytest.mark.parametrize("seed", [0, 1, extended_case(2)])
 def test_loss_kills_and_returns_end_in_one_model(seed):
     rounds_fuzz.play(seed)
 

@@ -472,7 +472,17 @@ class UpdateSpreader:
         link, is_coming = self.links[peer], partial(self._is_coming, now=now)
         if not (self._is_in_run(link) and link.is_live(now)):
             return False
-        return gives_way(self.replica, link, is_coming, loses_ties=self._me < peer)
+        return gives_way(self.replica, link, is_coming, loses_ties=self._loses_ties(peer))
+
+    def _loses_ties(self, peer: str) -> bool:
+        """By ids, a host may take two members' first weights in turn for ever.
+
+        The origins avoid that, but only in rounds are all nodes new enough to go by them.
+        """
+        ours, theirs = self.replica.origin, self.links[peer].said.origin
+        if ours != theirs and any(one.is_in_rounds for one in self.roster.seats.values()):
+            return ours < theirs
+        return self._me < peer
 
     def _is_coming(self, stream: Stream, now: float) -> bool:
         held = self.log.counts.get(stream, 0)
