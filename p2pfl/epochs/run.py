@@ -137,6 +137,7 @@ class PlannedRun(SealedRun):
             first_replica(node, bridge.take_weights(), earlier, ended),
             SeatTable([seat, *earlier.seats]),
             spawn,
+            members=sealing.members,
             bridge=bridge,
             lock=lock or NoLock(),
             send=lambda message: post(partial(self._take, message)),

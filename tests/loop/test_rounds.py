@@ -61,16 +61,48 @@ def test_very_unequal_steps_get_a_warning(loops, caplog):
     assert caplog.text.count("b has 2 steps and a 30, yet both pull equally") == 2
 
 
-@pytest.mark.slow
-def test_a_loop_too_many_takes_part_in_the_remaining_rounds_and_all_are_told(loops, caplog):
-    def third():
-        sleep(2)
-        return loop(EAST)()
+def later(seconds, program):
+    def delayed():
+        sleep(seconds)
+        return program()
 
-    slowly = {"after_step": lambda *_: sleep(0.5)}
-    outcomes = loops.together(a=loop(EAST, **slowly), b=loop(NORTH, **slowly), c=third)
+    return delayed
+
+
+def one_too_many():
+    with pytest.raises(LockstepError, match="the rounds of a, b have begun without this member"):
+        loop(EAST)()
+
+
+def not_in_rounds():
+    model = Point()
+    swarm = join(model, torch.optim.SGD(model.parameters()))
+    with pytest.raises(RunError, match="has joined with members="), swarm:
+        list(swarm.steps(20, wait_for=2))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stray", [one_too_many, not_in_rounds])
+def test_a_further_loop_is_refused_and_changes_no_bit(loops, stray):
+    slowly = {"after_step": lambda *_: sleep(0.3), "wait_minutes": 0.3}
+    members = {"a": loop(EAST, **slowly), "b": loop(NORTH, **slowly)}
+    *outcomes, _ = loops.together(**members, c=later(2, stray))
     assert_one_model(outcomes)
-    assert caplog.text.count("members is 2, but 3 take part") == 3
+    assert outcomes[0].seal.is_complete
+    assert outcomes[0].weights.tobytes() == Loops().together(**members)[0].weights.tobytes()
+
+
+@pytest.mark.slow
+def test_a_loop_that_has_left_before_the_start_is_not_waited_for(loops):
+    def impatient():
+        with pytest.raises(LockstepError, match="has not begun"):
+            loop(EAST, members=3, wait_minutes=0.05)()
+
+    member = loop(NORTH, model=Slope, members=3, wait_minutes=0.5)
+    *outcomes, _ = loops.together(a=member, b=later(9, member), c=later(9, member), d=impatient)
+    assert_one_model(outcomes)
+    assert outcomes[0].seal.is_complete
+    assert outcomes[0].model.w.tolist() == near([0, 60 * RATE], runs=3)
 
 
 def network():

@@ -131,6 +131,8 @@ class RunCompany:
         if replaced := self._namesakes.replaced(progress.work.values(), self.present, now):
             member.gossip.roster.merge(replaced)
             member.wake()
+        if surplus := self._one_too_many():
+            return Findings("", "", surplus)
         if not self.course.has_begun:
             self._gather(now)
         wait = self._wait(f"{self._sealing.terms.wait_s / 60:g} min at most")
@@ -257,6 +259,20 @@ class RunCompany:
             return ""
         who = "this member" if own else _names(others)
         return f"only {who} has joined with members=; give that to all members, or to none"
+
+    def _one_too_many(self) -> str:
+        """A further member would change the result of rounds that are under way."""
+        own = self._member.progress.own
+        if own.batches or not own.seat.is_in_rounds:
+            return ""
+        trained = [one for one in self._member.received_work().values() if one.reached]
+        names = {one.seat.name for one in trained}
+        if own.seat.name in names or len(names) < self._sealing.members:
+            return ""
+        return (
+            f"the rounds of {_names(trained)} have begun without this member; to train together, "
+            "start all again with a higher members="
+        )
 
     def _too_late(self) -> str:
         """A member without `wait_for` must not train alone beside one that is sealing the run."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from p2pfl.core.lateness import is_due_to_stalls, overlap_s
 from p2pfl.core.parameters import Vector, squared
@@ -31,6 +31,7 @@ from p2pfl.epochs.rules.network.pace import UpdatePace
 from p2pfl.epochs.rules.network.window import FAR_PERIOD
 from p2pfl.epochs.rules.plan.progress import SwarmProgress, Work, work_of
 from p2pfl.epochs.rules.plan.remedies import Remedies
+from p2pfl.epochs.rules.plan.rounds import taking_part
 from p2pfl.epochs.rules.plan.seats import Seat, SeatTable
 from p2pfl.epochs.rules.plan.shortfall import missed_after
 from p2pfl.node.components import Components
@@ -49,6 +50,7 @@ class EpochsMember(Holder):
     """Publishes the training thread's drafts, and keeps its `Handoff` up to date.
 
     Args:
+        members: how many the run is to have.
         lock, send: see `Inbox` and `Handoff`.
 
     Attributes:
@@ -66,13 +68,14 @@ class EpochsMember(Holder):
         roster: SeatTable,
         spawn: Spawn,
         *,
+        members: int,
         bridge: GossipBridge,
         lock: Lock,
         send: Callable[[ToNode], None],
     ) -> None:
         super().__init__(node, replica, roster, spawn)
         least_s = 1 / (_REQUEST_SHARE * node.config.limits.requests_per_peer_per_s)
-        self.seat = seat
+        self.seat, self._members = seat, members
         replica.in_rounds_as = seat.key if seat.is_in_rounds else ""
         self.inbox = Inbox(node.layout.size, lock)
         self.pace = UpdatePace(node.layout.trained_size, least_s, matrices_of(node.layout))
@@ -105,8 +108,12 @@ class EpochsMember(Holder):
         self._may_greet = self._is_adding_backlog = False
 
     def _work(self) -> dict[str, Work]:
-        seats = self.gossip.roster.seats | {self.seat.key: self.seat}
-        return work_of(seats, self.gossip.replica.entries.values())
+        return self._work_in(self.gossip.replica.entries.values())
+
+    def _work_in(self, entries: Iterable[LogEntry]) -> dict[str, Work]:
+        seat = self.seat
+        work = work_of(self.gossip.roster.seats | {seat.key: seat}, entries)
+        return taking_part(work, seat.key, self._members) if seat.is_in_rounds else work
 
     @property
     def is_alone(self) -> bool:
@@ -128,11 +135,15 @@ class EpochsMember(Holder):
         """Whether the common model has all drafts so far, and is not about to be replaced."""
         return self._draft is None and not self.gossip.is_catching_up
 
-    def lagging(self) -> list[Work]:
-        """Return the members that have yet to send the latest round that this one has sent."""
+    def received_work(self) -> dict[str, Work]:
+        """Return the work of all updates that have arrived, even if they are not added yet."""
         replica = self.gossip.replica
         entries = replica.entries | {one.entry.stream: one.entry for one in replica.waiting}
-        work = work_of(self.gossip.roster.seats | {self.seat.key: self.seat}, entries.values())
+        return self._work_in(entries.values())
+
+    def lagging(self) -> list[Work]:
+        """Return the members that have yet to send the latest round that this one has sent."""
+        work = self.received_work()
         return [one for one in work.values() if one.reached < work[self.seat.key].reached]
 
     @property

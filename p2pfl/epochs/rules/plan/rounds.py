@@ -48,6 +48,22 @@ class Round(NamedTuple):
     gain: float
 
 
+def taking_part(work: dict[str, Work], me: str, members: int) -> dict[str, Work]:
+    """Leave out seats without steps, once `members` have sent a round, or at first have greeted.
+
+    A seat outlasts its loop, so one that has left or was refused would hold up every round.
+    Namesakes stay, since they may be members that have lost their state.
+    """
+    in_rounds = [one for one in work.values() if one.seat.is_in_rounds]
+    trained = [one.seat.name for one in in_rounds if one.reached]
+    greeted = [one.seat.name for one in in_rounds if one.reached or one.has_joined]
+    names = trained if len(trained) >= members else greeted
+    if len(names) < members:
+        return work
+    kept = {key for key, one in work.items() if one.batches or one.seat.name in names} | {me}
+    return {key: one for key, one in work.items() if key in kept}
+
+
 def next_round(
     me: str,
     steps_left: int,
