@@ -49,7 +49,7 @@ def test_with_like_data_they_train_until_the_cost_is_its_share_of_the_cycle(cost
         assert cost_s / (cost_s + training_s) == pytest.approx(SHARE, rel=0.02)
 
 
-def test_slow_steps_are_not_each_followed_by_a_costly_exchange_except_by_epochs_or_for_a_small_model():
+def test_slow_steps_share_a_costly_exchange_except_by_epochs_or_for_a_small_model():
     def steps_of(**options):
         pace = Pace(NodeConfig(), **options)
         for _ in range(5):
