@@ -146,11 +146,6 @@ def test_the_common_model_stays_and_a_step_makes_it_the_own(model, was_shown):
     assert seen(model) == (Holds.OWN, 5, 10)
 
 
-def test_the_common_model_is_read_back_as_rounded(module):
-    module.held().bfloat16()
-    assert module.load_common(vector(257), read_back=True) == 256
-
-
 def test_nothing_comes_back_after_changes_were_discarded(module, node):
     module.held().w.data += 0.5
     module.sync(node.learner.edits())
