@@ -114,7 +114,7 @@ class Pace:
         self._may_refuse = config.fault_model != "byzantine"
         self._controller = StepController(train)
         self._costs = deque([0.0], _KEPT)
-        self._steps_s = deque([0.0], _KEPT if is_loop else 1)
+        self._steps_s = deque([0.0], _KEPT)
         self._spent_before = self._handed_over_s = self._answered = 0.0
         self._processor_share = 1.0
         self._began = self._exchanged_at = -math.inf
@@ -165,7 +165,7 @@ class Pace:
         trained_s = max(seconds - queued_s, 0.0)
         self._controller.record_cycle(steps, trained_s)
         self._steps_s.append(seconds / steps)
-        self.step_s = min(self._steps_s)
+        self.step_s = min(self._steps_s) if self._is_loop else seconds / steps
         self._processor_share = trained_s / seconds if seconds else 1.0
         spent_s = self._spent_s
         # further answers must not lengthen the cycle, or it would have room for ever more of them
@@ -184,7 +184,7 @@ class Pace:
         by_share_s = self.cost_s / SHARE - self.cost_s
         if self._is_small or self._by_epochs:
             return by_share_s
-        balanced_s = BALANCED_STEPS * math.sqrt(self.cost_s * self.step_s)
+        balanced_s = BALANCED_STEPS * math.sqrt(self.cost_s * min(self._steps_s))
         return max(balanced_s, by_share_s if self.are_alike else min(by_share_s, _MOMENT_S))
 
     @property

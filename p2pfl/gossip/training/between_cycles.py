@@ -39,8 +39,8 @@ OWN_EVERY = 5
 GUEST_SHARE = 0.1
 _SPARING = 5
 """Scores change ever more slowly. So a costly evaluation waits for up to a fifth of the run so far,
-and takes a fifth of that share in the end."""
-_POLL_S = 0.1
+and takes a fifth of that share in the end, unless the run ends by its score."""
+_POLL_S, _LONGEST_S = 0.1, 3600.0
 
 
 class Periodic:
@@ -49,12 +49,12 @@ class Periodic:
     def __init__(self, every_s: float, due: float) -> None:
         self.due, self._every_s = due, every_s
         self.affordable_at = -math.inf
-        self._pause = CostPause(1 / GUEST_SHARE - 1)
+        self._pause = CostPause(1 / GUEST_SHARE - 1, _LONGEST_S)
 
     def record(self, began: float, now: float, age_s: float = 0.0) -> None:
         """Record a run; the training that it judges has lasted for `age_s`."""
         self.affordable_at = now + self._pause.record(now - began)
-        later_s = min(_SPARING * (self.affordable_at - now), age_s / _SPARING)
+        later_s = min(_SPARING * (self.affordable_at - now), age_s / _SPARING, _LONGEST_S)
         self.due = max(now + max(self._every_s, later_s), self.affordable_at)
 
 
@@ -97,7 +97,8 @@ class BetweenCycles:
         is_affordable = expected_s <= max(_BRIEF_S, GUEST_SHARE * (now - self._began))
         if is_last or now >= self._scoring.due or (is_first and is_affordable):
             await self._evaluate(is_last=is_last)
-            self._scoring.record(now, self.clock(), now - self._began)
+            age_s = 0.0 if self.config.stop.target_accuracy else now - self._began
+            self._scoring.record(now, self.clock(), age_s)
         elif is_first and now - self._began > _LATE_S:
             self._announce_evaluation(expected_s, now - self._began)
 

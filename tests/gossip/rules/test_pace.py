@@ -89,6 +89,12 @@ def test_a_further_exchange_must_fit_into_the_usual_cycle(of_budget, affords):
     assert pace.affords_another() == affords
 
 
+def test_a_stall_in_a_tasks_steps_does_not_lengthen_its_next_cycle():
+    pace, _ = paced([0.02] * 5, are_alike=True)
+    pace.end_cycle(10, 600.0, queued_s=600.0 - 10 * STEP_S)
+    assert pace.begin_cycle(0) == 10
+
+
 def test_a_node_that_is_always_called_still_takes_turns_of_its_own():
     pace, _ = paced([0.0] * 5)
     pace.begin_cycle(0)
