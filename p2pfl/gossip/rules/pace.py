@@ -141,11 +141,14 @@ class Pace:
             idle_s = min(cost_s / _IDLE_SHARE, _IDLE_MAX_S)
             by_line_s, alone_s = min(self.line_s, idle_s), max(idle_s, _IDLE_MIN_S)
         steps_s = min(max(training_s, self.step_s), steps_max * self.step_s)
-        self.steps = steps_s / self.step_s if self.step_s else 1.0
+        self._controller.target_s, self._controller.steps_max = training_s, steps_max
+        # a task's `step_s` includes its waits for the processor, which take no steps from a cycle
+        is_timed = self._is_loop and self.step_s
+        self.steps = steps_s / self.step_s if is_timed else self._controller.steps
         self._began, self._planned_s = now, max(steps_s + cost_s, self._least_s)
         training_s = max(training_s, by_line_s) * (_AFTER_CALL if was_called else 1)
         if not self._is_loop:
-            self._controller.target_s, self._controller.steps_max = training_s, steps_max
+            self._controller.target_s = training_s
             return self._controller.steps
         if self._cues is not None:
             least_s = min(self._least_s, training_s) if self._is_free else self._least_s

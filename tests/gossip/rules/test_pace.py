@@ -146,9 +146,9 @@ def test_waiting_for_a_processor_takes_no_steps_from_a_cycle():
         for now in range(20):
             steps = pace.begin_cycle(now)
             pace.end_cycle(steps, 0.01 * steps + queued_s, queued_s)
-        return steps
+        return steps, pace.steps
 
-    assert steps_beside(0.5) == steps_beside(0.0) == 10
+    assert steps_beside(0.5) == steps_beside(0.0) == (10, 10)
 
 
 def test_a_short_cycle_is_padded_to_the_minimum_duration():
