@@ -126,6 +126,10 @@ class Session:
             self.learner.compare_option(ROUNDS, rounds.terms)
             plan = Plan(1, rounds.steps, is_by_steps=True, is_in_rounds=True)
             try:
+                # what only mixing spoils is refused now, and not after the wait for the others
+                self.learner.has_met_peers |= rounds.members > 1
+                assert self.learner.contract is not None
+                self.learner.contract.before_call()
                 self.begin_run(plan, rounds.members)
             except BaseException:  # the program has no swarm yet that it could close
                 self.close("error", sync=False)

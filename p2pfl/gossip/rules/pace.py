@@ -184,10 +184,11 @@ class Pace:
     @property
     def _training_s(self) -> float:
         """What the measured costs ask for."""
-        by_share_s = self.cost_s / SHARE - self.cost_s
+        cost_s = median_low(self._costs)
+        by_share_s = cost_s / SHARE - cost_s
         if self._is_small or self._by_epochs:
             return by_share_s
-        balanced_s = BALANCED_STEPS * math.sqrt(self.cost_s * min(self._steps_s))
+        balanced_s = BALANCED_STEPS * math.sqrt(cost_s * min(self._steps_s))
         return max(balanced_s, by_share_s if self.are_alike else min(by_share_s, _MOMENT_S))
 
     @property
