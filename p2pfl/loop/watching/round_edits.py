@@ -2,7 +2,8 @@
 
 An *edit* is whatever writes to a parameter besides its optimizer: a rollback, a clamp, a
 renormalisation. Members make it alike, so their sum would overshoot, and grow from round to round.
-Their average keeps bounds and masks.
+Their average keeps bounds and masks. A parameter stays edited for the rest of the run, since a sum
+would also overshoot a bound that no member has reached in this round.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class RoundEdits:
 
     def begin(self) -> None:
         """Start a round from the present weights."""
-        self._edits = EditWatch(self._contract.parameters)
+        self._edits.mark()
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
