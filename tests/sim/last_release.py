@@ -16,6 +16,7 @@ from functools import cache
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
+from unittest.mock import patch
 
 COMMIT = "93568789"
 """Release 0.19.0."""
@@ -25,6 +26,8 @@ _SHARED = re.compile(
     r"|core\.(codecs|cycle\.cues|events|parameters(?!\.initial)|wire(?!\.capabilities))"
     r"|core\.results\.(?!origin|experiment)\w+)(\.|$)"
 )
+_OF_LOCKSTEP = {name: type(name, (), {}) for name in ("RoundSync", "RoundSynced")}
+"""It imports these messages, which today's wire lacks; only its lockstep would send them."""
 
 
 @cache
@@ -101,7 +104,8 @@ class _Importer:
 
 def _execute(file, made):
     source = re.sub(rf'(from |"){TODAY}(?=[. ]\w)', _renamed, _sources()[file])
-    exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
+    with patch.multiple(f"{TODAY}.core.wire.messages", create=True, **_OF_LOCKSTEP):
+        exec(compile(source, f"{COMMIT}/{file}", "exec"), vars(made))
     return made
 
 
