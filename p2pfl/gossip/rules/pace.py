@@ -67,8 +67,8 @@ class Pace:
         is_loop: whether that is a loop of the user's, which cannot be made to wait.
         is_small: whether its model is one chunk. Such cycles are cheap, and longer ones cost a
             point (`board.py script-joined`), so only `SHARE` counts.
-        by_epochs: whether a run by epochs takes the cycles. Likewise, since its updates have a
-            pace of their own.
+        by_epochs: whether a run by epochs takes the cycles. Its updates have a pace of their own,
+            so only `SHARE` counts.
         cpu_clock: seconds for which the node's thread has computed.
 
     Attributes:
