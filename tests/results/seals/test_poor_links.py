@@ -29,10 +29,12 @@ class Pair:
     def __init__(self, **stop):
         task = replace(find_task("digits-numpy"), model=lambda: MLP(64, HIDDEN, 10))
         train = {"cycle_min_s": 1.0, "steps_max": 1}
+        gossip = {"codec": "float32"}  # after low rank, the estimates would be copied too
+        config = {"stop": {"members": 2} | stop, "train": train, "gossip": gossip}
         self.world = World(
             seed=0,
             names=["east", "west"],
-            config=NodeConfig.model_validate({"stop": {"members": 2} | stop, "train": train}),
+            config=NodeConfig.model_validate(config),
             learner=lambda place, starts: build_learner(task, swarm="it", seed=place),
             step_s=[0.1, 0.1],
             recorder=Events(),
