@@ -142,6 +142,11 @@ class BestModel:
         self.served = model
         self._keep(model, found)
 
+    def is_fall(self, found: Evaluation) -> bool:
+        """Whether a model with this evaluation is clearly worse than the node's own has been."""
+        score, r2 = self._results.score_of(found), found.metrics.get("r2")
+        return score is not None and self._watch.is_fall(score, found.narrow_accuracy, r2)
+
     def give_up(self) -> None:
         """Have the next sound model replace the best one, which the swarm has found no better."""
         self._is_given_up = True

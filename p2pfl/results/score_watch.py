@@ -148,14 +148,23 @@ class ScoreWatch:
         if score.shown[0] == "accuracy" and chance is not None and chance < 1:
             self._judge_chance(level, score, chance, age, changes, now)
 
+    def is_fall(self, score: Score, narrow: float | None, r2: float | None) -> bool:
+        """Whether another model with this score would raise the alarm, were it the node's own."""
+        margin = least_fall(score, _variance(score, r2), self._peak)
+        return self._fall(score, *_figures(score, narrow)) > margin
+
+    def _fall(self, score: Score, level: float, narrow: float) -> float:
+        fall = self._peak - level
+        if score.shown[0] == "accuracy" and level >= _KEPT_SHARE_MIN * self._peak:
+            return min(fall, self._narrow_peak - narrow)
+        return fall
+
     def _judge_fall(
         self, score: Score, level: float, margin: float, changes: Iterable[MemberChange], now: float
     ) -> None:
         narrow = statistics.median(figure for _, _, figure in self._window)
         self._narrow_peak = max(self._narrow_peak, narrow)
-        fall = self._peak - level
-        if score.shown[0] == "accuracy" and level >= _KEPT_SHARE_MIN * self._peak:
-            fall = min(fall, self._narrow_peak - narrow)
+        fall = self._fall(score, level, narrow)
         if fall <= margin / 2:
             self._good_at = self._window[len(self._window) // 2][0]
             self.warnings.pop(FALL, None)

@@ -33,6 +33,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STATUS_KEY = "best"
+_VETO = -1e30
+"""A gain that no other member's outweighs; a status carries no infinity. It is stated of a model
+that counts as a fall here, since serving that would replace this node's best and end its alarm."""
 _OUTDATED = (
     "this node serves 'mean' although 'best' scores better, since a member has training data for "
     "which no test data stand; renew that member's test data"
@@ -112,6 +115,8 @@ class SwarmBest:
             self._is_unchecked, self._kept.is_current = False, not self._is_outdated
         if model is self.model:
             self._found, self._lead = found, Lead.of(found, present) if found else None
+            if found and self._kept.is_fall(found):
+                self._lead = Lead(found.samples, gain=_VETO)
             self.decide()
 
     async def _outdates_test_rows(self, model: Checkpoint, on_test: Evaluation) -> bool:
