@@ -28,6 +28,8 @@ PULL_VALUES_MAX = 1 << 20
 """Larger models are not pulled, because that would itself load the nodes."""
 PULL_S = 1.0
 """The interval between pulls of all models."""
+PULL_TIMEOUT_S = 5.0
+"""Long enough for a node on an overloaded device; one that freezes meanwhile costs this much."""
 FRESH_S = 2.0
 """Maximum age of a status that still counts as current."""
 
@@ -41,6 +43,9 @@ class Poller:
         swarm: the name of the nodes' swarm.
         ports: by the nodes' names.
         credentials: under the swarm's key.
+
+    Attributes:
+        distance: the consensus distance at the latest pull; NaN if that got no two like models.
     """
 
     def __init__(
@@ -60,12 +65,7 @@ class Poller:
         self._proxy: Proxy | None = None
         self._has_answer = asyncio.Event()
         self._pulled = Counter[tuple[str, int]]()
-        self._distance = -FRESH_S, math.nan
-
-    def distance(self) -> float:
-        """The latest consensus distance; NaN if it is stale."""
-        at, distance = self._distance
-        return distance if time.monotonic() - at < FRESH_S else math.nan
+        self.distance = math.nan
 
     def page(self, node: NodeProcess) -> str:
         """The URL of a node's page, while `serve_pages` runs; a browser has no key."""
@@ -103,14 +103,16 @@ class Poller:
     async def poll_distance(self) -> None:
         """Periodically pull all models, if small enough, and compute the consensus distance."""
         while True:
-            nodes = [node for node in self._nodes if fresh_status(node)]
-            at = time.monotonic()
+            running = (node for node in self._nodes if node.condition is Condition.RUNNING)
+            nodes = [node for node in running if node.status_at > node.began]
+            distance = math.nan
             if nodes and nodes[0].status["parameters"] <= PULL_VALUES_MAX:
                 pulled = await asyncio.gather(*map(self._pull, nodes))
                 models = [model for model in pulled if model is not None]
                 if len(models) > 1 and len({model.size for model in models}) == 1:
                     stacked = np.stack(models)
-                    self._distance = at, await asyncio.to_thread(consensus_distance, stacked)
+                    distance = await asyncio.to_thread(consensus_distance, stacked)
+            self.distance = distance
             await asyncio.sleep(PULL_S)
 
     async def _pull(self, node: NodeProcess) -> Vector | None:
@@ -120,7 +122,7 @@ class Poller:
         request = Packet(self._swarm, about["layout"], us, about["address"], 1, Pull())
         with suppress(*_FAILURES):
             async with (
-                asyncio.timeout(PULL_S),
+                asyncio.timeout(PULL_TIMEOUT_S),
                 self._session.post(url, data=wire.encode(request), ssl=self._tls) as response,
             ):
                 reply = await response.read()

@@ -628,7 +628,7 @@ class ProcessStage(Stage):
         are_comparable = len(results) > 1 and len({one.size for one in results}) == 1
         if are_comparable and not any(map(self.is_up, range(len(self.nodes)))):
             return consensus_distance(np.stack(results))
-        return self._poller.distance()
+        return self._poller.distance
 
     @staticmethod
     def _presence(node: NodeProcess) -> Presence:

@@ -30,6 +30,7 @@ from p2pfl.scenario.engine.observe import Recorder
 from p2pfl.scenario.process_engine import stage as stage_processes
 from p2pfl.scenario.process_engine.config import check_supported, needs_network, node_config
 from p2pfl.scenario.process_engine.guard import Guard
+from p2pfl.scenario.process_engine.poller import PULL_S
 from p2pfl.scenario.process_engine.processes import UNFLUSHED_S, NodeProcess
 from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes, stalls_by_progress
 from p2pfl.scenario.spec import Scenario
@@ -307,7 +308,10 @@ def test_the_unflushed_end_of_a_journal_is_not_uptime(tmp_path: Path) -> None:
 
 
 async def test_pulling_models_for_their_distance_is_not_counted_as_traffic(tmp_path: Path) -> None:
-    """Two nodes serve as real ones do; the second is two away from the first."""
+    """Two nodes serve as real ones do; the second is two away from the first.
+
+    They are as slow as on an overloaded device: a pull outlasts the interval between two.
+    """
     moved = dict.fromkeys(("n1", "n2"), 2000)
     ports: dict[int | None, str] = {}
 
@@ -319,6 +323,7 @@ async def test_pulling_models_for_their_distance_is_not_counted_as_traffic(tmp_p
     async def pull(request: web.Request) -> web.Response:
         name = ports[request.url.port]
         assert wire.decode(await request.read()).body == Pull()
+        await asyncio.sleep(1.1 * PULL_S)
         weights = np.array([2.0 * (name == "n2"), 0, 0, 0], np.float32)
         payload = encode("float32", weights, np.random.default_rng(0))
         reply = wire.encode(Packet("r", "0" * 16, "ab" * 8, "127.0.0.1:1", 1, Model(120, payload)))
@@ -343,6 +348,8 @@ async def test_pulling_models_for_their_distance_is_not_counted_as_traffic(tmp_p
         )
         assert [node.sent for node in stage.nodes] == [2000, 2000]
         assert stage.sample().accuracy.tolist() == [0.9, 0.9]
+        stage.kill(1)
+        await come_true(lambda: np.isnan(stage.sample().distance))
     await runner.cleanup()
 
 
