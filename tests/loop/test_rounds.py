@@ -278,6 +278,49 @@ def test_a_round_that_is_not_finite_is_dropped_and_spoils_nobody(loops, caplog):
     assert "not finite; the update was dropped" in caplog.text
 
 
+@pytest.mark.parametrize(("discards", "kept"), [(False, 15), (True, 18)])
+def test_weights_that_a_step_has_spoilt_do_not_pass_for_edited(loops, discards, kept):
+    class Spoilt(Slope):
+        calls = 0
+
+        def forward(self, direction):
+            self.calls += 1
+            return super().forward(direction) * (np.nan if self.calls == 7 else 1)
+
+    def discard(step, _, swarm):
+        if discards and step == 7:
+            swarm.discard_changes()
+
+    a, _ = loops.together(
+        a=loop(EAST, model=Slope), b=loop(NORTH, model=Spoilt, after_step=discard)
+    )
+    assert a.model.w.tolist() == near([20 * RATE, kept * RATE])
+
+
+def test_how_much_a_private_value_that_is_not_finite_costs_depends_on_no_speed():
+    class Scaled(Slope):
+        def __init__(self):
+            super().__init__()
+            self.scale = nn.Parameter(torch.ones(()))
+
+        def forward(self, direction):
+            return self.scale * super().forward(direction)
+
+    def spoil(step, model, _):
+        if step == 7:
+            model.scale.data.fill_(np.nan)
+
+    def weights(step_s):
+        loops = Loops()
+        loops.host("b", step_s)
+        options = {"model": Scaled, "shared": lambda name: name != "scale"}
+        _, b = loops.together(a=loop(EAST, **options), b=loop(NORTH, after_step=spoil, **options))
+        assert np.isfinite(b.weights).all()
+        return b.weights.tolist()
+
+    assert weights(0.001) == weights(0.3)
+
+
 def test_steps_beyond_the_announced_ones_stay_out_of_the_result(loops, caplog):
     outcomes = loops.together(a=loop(EAST, stops=25), b=loop(NORTH))
     assert_one_model(outcomes)

@@ -51,6 +51,7 @@ class RoundsLoop(EpochsLoop):
         self._leave = leave
         self._updates = self._own.rounds
         self._edits = RoundEdits(learner.contract)
+        self._edited: set[int] = set()
         self._news = self._lifecycle.news
         self._round: Round
         self._steps_left, self._steps = options.steps, 0
@@ -78,11 +79,13 @@ class RoundsLoop(EpochsLoop):
     def _share(self, steps: int, rate: float) -> None:
         self._steps, self._steps_left = self._steps + steps, self._steps_left - steps
         is_due = self._steps >= self._round.steps
-        with self._own.sharing(ends_cycle=is_due):
-            if is_due and not self.run.is_over:
-                adds = self._options.add_updates
+        if is_due and not self.run.is_over:
+            # within a round, the clock would choose the step at which divergence is undone
+            with self._own.sharing(ends_cycle=True):
+                adds, edited = self._options.add_updates, self._edited | self._edits.edited()
                 adds = self._edits.bears_adding if adds is None else adds
-                self._updates.compress(self._round, adds=adds, edited=self._edits.edited())
+                self._updates.compress(self._round, adds=adds, edited=edited)
+                self._edited = edited  # not from a dropped round, where each NaN looks like an edit
         try:
             if is_due and not self.run.is_over:
                 # a member that left only after this round would keep the others waiting
@@ -104,10 +107,10 @@ class RoundsLoop(EpochsLoop):
 
     def discard_changes(self) -> None:
         """Go on from the model of the last round."""
-        with self._edits.writing():
-            super().discard_changes()
-            if not self._lifecycle.has_ended:
-                self._updates.load()
+        super().discard_changes()
+        if not self._lifecycle.has_ended:
+            self._updates.load()
+        self._edits.begin()
 
     # --- between two rounds ----------------------------------------------------------------------
 

@@ -29,8 +29,8 @@ class RoundEdits:
         contract.steps.listeners.append(self)
 
     def begin(self) -> None:
-        """Start a round from the present weights."""
-        self._edits.mark()
+        """Start from the present weights, and forget the edits so far."""
+        self._edits = EditWatch(self._contract.parameters)
 
     def before_step(self, optimizer: Any) -> None:
         """See `StepListener`."""
