@@ -4,11 +4,8 @@
     python benchmarks/harm.py --mode gossip         the same, against plain gossip
     python benchmarks/harm.py --mode long           task files and loops in long runs of gossip
     python benchmarks/harm.py --mode long --optimizers momentum adam adamw
-    python benchmarks/harm.py --mode long --batchnorm      against train.freeze_batchnorm = false
     python benchmarks/harm.py --mode absence        a member departs, is starved or stalls
     python benchmarks/harm.py --mode absence --faults starved stalls
-    python benchmarks/harm.py --mode lines          thin and fast lines, against release 0.19
-    python benchmarks/harm.py --mode lines --only 3 17 --without plain epochs
     python benchmarks/harm.py --first 17 --count 1 --repeat-above -100
     python benchmarks/harm.py --commit main
 
@@ -29,12 +26,6 @@ the run. Its "gain" is over the same swarm with that member dead, and its "gain 
 same fault with staleness_rule = "plain". "Own gain" is the latter for the stalling member's own
 served model, in the worst tenth of its scores.
 
-Lines range from unlimited to so thin that a whole model takes 150 steps. That mode also draws
-latencies, rings, unequal speeds, churn, partitions, late starters and relays, for perceptrons,
-convnets, a transformer with embeddings and LoRA. Each run ends after the same steps, and is scored
-over their last tenth. Its "gain" is over the release of --against, and its "gain over plain" over
-train.momentum = 0. On thin lines, that release also runs the draw by epochs.
-
 Finished runs are kept, and used again while the code is the same. The images are Debian's
 dataset-fashion-mnist.
 """
@@ -44,20 +35,15 @@ from __future__ import annotations
 import argparse
 import itertools
 import logging
-import math
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
 import torch
-from _harm import lines_report, lines_runs
 from _harm.absences import absence, draw_absence
-from _harm.batchnorm import draw_norms, with_norms
 from _harm.draws import draw
 from _harm.gossip_draws import OPTIMIZERS
-from _harm.lines_draws import THIN_STEPS, draw_line
 from _harm.scripts import scripts_of
 from _harm.weak_members import PLAIN, draw_stalling, draw_starved, weak_member
 from _harm.wide import draw_wide, optimizer_of, run_wide
@@ -72,21 +58,16 @@ REMEDIES_OFF = {
     "epochs": ["train.common_steps=false", "train.freeze_batchnorm=false"],
     "gossip": ["train.momentum=0"],  # which turns the other stages of the update rule off too
     "long": ["train.momentum=0", "train.drift_correction=false"],
-    "batchnorm": ["train.freeze_batchnorm=false"],
     "absence": ["train.keep_classes=false"],
-    "lines": ["train.momentum=0"],
 }
 WEAK_MEMBERS = {"starved": draw_starved, "stalls": draw_stalling}
 FAULTS = {"departure": "absence", **{one: one for one in WEAK_MEMBERS}}
 """Those of --mode absence, each with the mode of its own search."""
-TASK_FILES = {"long": draw_wide, "batchnorm": draw_norms, "absence": draw_absence, **WEAK_MEMBERS}
-TASK_FILES |= {"lines": draw_line}
+TASK_FILES = {"long": draw_wide, "absence": draw_absence, **WEAK_MEMBERS}
 """The modes that draw task files instead of scripts."""
 GAINS = {"gain": "accuracy", "early gain": "early accuracy"}
 GAINS |= {"gain over plain": "beside plain", "own gain": "own accuracy"}
 LEARNT = 60
-RELEASE = "93568789"
-"""The commit of 0.19."""
 
 
 def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures:
@@ -96,16 +77,6 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
     script, seed = draw(number), 1000 * number + repeat
     if mode == "long":
         return run_wide(draw_wide(number), seed, keys)
-    if mode == "lines":
-        return lines_runs.in_gossip(draw_line(number), seed, keys)
-    if mode == "lines, by epochs":
-        try:
-            return lines_runs.by_epochs(draw_line(number), seed)
-        except RuntimeError as error:  # as when the line is too thin for it to end
-            print(f"script {number} has no score by epochs: {error}")
-            return {"accuracy": math.nan}
-    if mode == "batchnorm":
-        return with_norms(draw_norms(number), seed, keys)
     if mode == "absence":
         return absence(draw_absence(number), seed, keys)
     if (fault := mode.removesuffix(", dead")) in WEAK_MEMBERS:
@@ -121,31 +92,19 @@ def measure(number: int, repeat: int, mode: str, keys: Sequence[str]) -> Figures
 
 
 class Search:
-    """Measures each run once; `release` is what --mode lines compares with."""
+    """Measures each run once."""
 
-    def __init__(
-        self, checkout: Checkout, release: Checkout | None, options: argparse.Namespace
-    ) -> None:
+    def __init__(self, checkout: Checkout, options: argparse.Namespace) -> None:
         self._checkout, self._results, self._options = checkout, Results(options.results), options
-        self._release = release
         sources = ("_board/*", "_harm/*", "_race/*", "_skew/*")
-        if release:  # its runs are worth keeping while the other benchmarks change
-            sources = ("_harm/gossip_*", *(f"_harm/lines_{x}" for x in ("draws", "models", "runs")))
         self._scripts = digest(f for one in sources for f in ROOT.glob(f"benchmarks/{one}.py"))
-        self._packages = {c: digest(c.folder.rglob("*.py")) for c in (checkout, release) if c}
+        self._package = digest(checkout.folder.rglob("*.py"))
 
-    def run(
-        self,
-        number: int,
-        repeat: int,
-        mode: str,
-        keys: Sequence[str] = (),
-        checkout: Checkout | None = None,
-    ) -> Figures:
-        call, checkout = (number, repeat, mode, keys), checkout or self._checkout
-        run = {"call": call, "code": self._scripts + self._packages[checkout] * (mode != "pooled")}
+    def run(self, number: int, repeat: int, mode: str, keys: Sequence[str] = ()) -> Figures:
+        call = number, repeat, mode, keys
+        run = {"call": call, "code": self._scripts + self._package * (mode != "pooled")}
         if (found := self._results.find(run)) is None:
-            found = checkout.call(measure, *call)
+            found = self._checkout.call(measure, *call)
             self._results.add(run, found)
         return found
 
@@ -158,19 +117,7 @@ class Search:
             on, plain = ({**one, "beside plain": one["accuracy"]} for one in (on, plain))
             return on, plain | dead
         off = [*keys, *REMEDIES_OFF[mode]]
-        on = self.run(number, repeat, mode, keys)
-        if not self._release:
-            return on, self.run(number, repeat, mode, off)
-        release = self.run(number, repeat, mode, checkout=self._release)
-        if "plain" in self._options.without:
-            return on, release
-        plain = self.run(number, repeat, mode, off)
-        return on | {"beside plain": on["accuracy"]}, release | {"beside plain": plain["accuracy"]}
-
-    def _by_epochs(self, number: int) -> Figures | None:
-        if "epochs" in self._options.without or draw_line(number).line_steps < THIN_STEPS:
-            return None
-        return self.run(number, 0, "lines, by epochs", checkout=self._release)
+        return self.run(number, repeat, mode, keys), self.run(number, repeat, mode, off)
 
     def describe(self, number: int) -> str:
         return str(TASK_FILES.get(self._options.mode, draw)(number))
@@ -193,13 +140,10 @@ class Search:
             progress(f"{len(rows) + 1} of {count}, script {number}: {self.describe(number)}")
             on, off = self.pair(number, 0)
             reference = "dead" if self._options.mode in WEAK_MEMBERS else "off"
-            reference = "release" if self._release else reference
             row.update({reference: off["accuracy"], "defaults": on["accuracy"]})
             row.update({name: on[one] - off[one] for name, one in GAINS.items() if one in on})
             if "norm" in on:
                 row.update({"norm, off": off["norm"], "norm": on["norm"]})
-            if self._release:
-                row.update(lines_report.columns(on, off, self._by_epochs(number)))
             rows.append(row)
         return sorted(rows, key=lambda row: row["gain"])
 
@@ -224,10 +168,8 @@ def _loss(row: dict[str, Any]) -> float:
 
 def _command(number: int, options: argparse.Namespace) -> str:
     mode = ["absence", "--faults", *options.faults] if options.faults else [options.mode]
-    mode = ["long", "--batchnorm"] if options.batchnorm else mode
     words = ["--first", str(number), "--count", "1", "--mode", *mode]
     words += ["--commit", options.commit] if options.commit else []
-    words += ["--against", options.against] if options.against else []
     words += ["--set", *options.set] if options.set else []
     return f"python benchmarks/harm.py {shlex.join(words)}"
 
@@ -237,15 +179,12 @@ def parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("--mode", choices=[one for one in REMEDIES_OFF if one != "batchnorm"], default="epochs")
+    add("--mode", choices=REMEDIES_OFF, default="epochs")
     add("--first", type=int, default=1000, help="the number of the first script")
     add("--count", type=int, default=60, help="so many scripts that pooled training learns")
     add("--only", nargs="+", type=int, metavar="NUMBER", help="in place of --first and --count")
-    add("--against", metavar="COMMIT", help="of --mode lines; by default release 0.19")
-    add("--without", nargs="+", choices=["plain", "epochs"], default=[], help="of --mode lines")
     add("--optimizers", nargs="+", choices=OPTIMIZERS, help="of --mode long; others are skipped")
     add("--faults", nargs="+", choices=FAULTS, help="of --mode absence; by default each in turn")
-    add("--batchnorm", action="store_true", help="with --mode long, draw networks that have it")
     add("--repeat-above", type=float, default=2, metavar="POINTS", help="repeat larger losses")
     add("--repeats", type=int, default=3, help="on so many further seeds")
     add("--set", nargs="+", default=[], metavar="KEY=VALUE", help="configure the nodes")
@@ -255,18 +194,12 @@ def parse() -> argparse.Namespace:
     options = parser.parse_args()
     if options.only:
         options.first, options.count = min(options.only), len(options.only)
-    if (options.against or options.without) and options.mode != "lines":
-        parser.error("--against and --without need --mode lines")
     if min(options.count, options.repeats, options.first + 1) < 1:
         parser.error("--count and --repeats must be at least 1, and --first at least 0")
     if options.optimizers and options.mode != "long":
         parser.error("--optimizers needs --mode long")
     if options.faults and options.mode != "absence":
         parser.error("--faults needs --mode absence")
-    if options.batchnorm and options.mode != "long":
-        parser.error("--batchnorm needs --mode long")
-    if options.batchnorm:
-        options.mode = "batchnorm"
     return options
 
 
@@ -283,10 +216,8 @@ def main() -> None:
 
 
 def search_and_print(options: argparse.Namespace) -> dict[str, Any]:
-    is_lines = options.mode == "lines"
-    earlier = checked_out(options.against or RELEASE) if is_lines else nullcontext()
-    with checked_out(options.commit) as checkout, earlier as release:
-        search = Search(checkout, release, options)
+    with checked_out(options.commit) as checkout:
+        search = Search(checkout, options)
         if not (rows := search.first_look()):
             raise ConfigError("each script of --only was dropped or skipped; name others")
         mean = {"scripts": len(rows), **_gains([search.pair(row["script"], 0) for row in rows])}
@@ -297,10 +228,7 @@ def search_and_print(options: argparse.Namespace) -> dict[str, Any]:
         print(f"on {options.repeats} further seeds", table(repeated), "", sep="\n")
     for number in (row["script"] for row in repeated):
         print(f"{search.describe(number)}\n    {_command(number, options)}")
-    summary = lines_report.summary(rows, repeated) if is_lines else {}
-    for name, value in summary.items():
-        print(f"{name}: {round(value, 1) if isinstance(value, float) else value or '-'}")
-    return {"scripts": rows, "mean": mean, "repeated": repeated, **summary}
+    return {"scripts": rows, "mean": mean, "repeated": repeated}
 
 
 if __name__ == "__main__":

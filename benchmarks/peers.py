@@ -3,7 +3,7 @@
     python benchmarks/peers.py                                  seven cases, a minute for each race
     python benchmarks/peers.py --runners flower --together 3    Flower's races, to be kept
     python benchmarks/peers.py convnet-100 churn --against 93568789 --seeds 1 2
-    python benchmarks/peers.py convnet-20 --runners flower hivemind --rounds 4 8 --rates 0.002
+    python benchmarks/peers.py convnet-20 --runners flower --rounds 4 8 --rates 0.002
     python benchmarks/peers.py distilgpt2 --runners alone flower gossip
     python benchmarks/peers.py --tune                           Flower's settings; needs no Flower
 
@@ -18,7 +18,6 @@ in a case's name is the line's Mbit/s, for all devices and both directions toget
 
     gossip          task nodes with their defaults; the mean score of the models that they serve
     flower          FedAvg with the case's length of round, rate and server momentum; see --tune
-    hivemind        its optimizer with local updates; untuned, at Flower's length of round and rate
     alone           the same devices without any exchange
 
 `share` is the time until a runner first has the best score of Flower's race, as a share of the
@@ -56,7 +55,7 @@ from _shared.results import Results, digest, resumable
 
 from p2pfl.errors import ConfigError
 
-PEERS = {"flower": "flwr", "hivemind": "hivemind"}
+PEERS = {"flower": "flwr"}
 """Each runner's package on PyPI."""
 RUNNERS = ["alone", *PEERS, "gossip"]
 SHOWN = 1 / 6, 1 / 3, 1 / 2, 3 / 4, 1

@@ -238,51 +238,6 @@ def test_long_runs_are_drawn_up_to_the_edge_of_what_trains(load):
     assert "raw columns" in {one.inputs for one in norms}
 
 
-def test_the_search_on_lines_compares_with_a_release_plain_averaging_and_epochs(
-    command, load, monkeypatch
-):
-    modes = []
-
-    def measure(_checkout, _function, number, repeat, mode, keys):
-        modes.append(mode)
-        ours = {0: 80 - 9 * (repeat == 0), 1: 75, 3: 84, 5: 80}[number]
-        by_epochs = math.nan if number == 5 else 90
-        accuracy = by_epochs if mode != "lines" else [80, ours, 70][len(keys)]
-        costs = {"MB": 9 - len(keys) * (number - 1), "seconds": 2, "cycles": 1, "CPU s": 1}
-        return {"accuracy": accuracy, "true mean": accuracy + 1, **costs}
-
-    monkeypatch.setattr(load("_shared.commit").Checkout, "call", measure)
-    line = "harm --mode lines --set gossip.part=1 --only 0 1 3 5"
-    with monkeypatch.context() as patches:  # a shallow clone lacks the release
-        patches.setattr("harm.checked_out", lambda _: load("_shared.commit").checked_out(None))
-        few = command(f"{line} --without plain epochs --repeat-above 100")
-        assert modes == ["lines"] * 8
-        found = command(line)
-    assert few["mean distance to epochs on thin lines"] is None
-    assert found["mean distance to epochs on thin lines"] == (15 + 6) / 2
-    assert found["worst confirmed loss against the release"] == 5
-    assert found["worst confirmed loss against plain averaging"] == -5
-    assert found["mean gain over the release"] == (-9 - 5 + 4 + 0) / 4
-    assert found["draws without a score by epochs"] == [5]
-    assert found["mean gap from the served model to the true mean"] == 1
-    assert found["draws with more bytes a second than the release"] == [0]
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("framework", ["numpy", "loop"])
-def test_a_drawn_line_is_run_for_its_steps_and_limits_the_bytes(load, framework):
-    if not load("_race.course").DEBIAN_DATA.exists():
-        pytest.skip("needs Debian's dataset-fashion-mnist")
-    draws = load("_harm.lines_draws")
-    swarm = draws.GossipDraw(framework, devices=3, split="iid", step_s=0.01, cycles=10)
-    model = "numpy" if framework == "numpy" else "perceptron"
-    draw = draws.LineDraw(swarm, model, 64, 30, is_shared=True, latency_s=0.002, event="")
-    found = load("_harm.lines_runs").in_gossip(draw, 1, [])
-    assert min(found["accuracy"], found["true mean"]) > 40
-    assert found["seconds"] > 0.9
-    assert 0 < found["MB"] < 2 * found["seconds"] / 0.3 * 0.07  # a model has 0.07 MB
-
-
 def test_one_byte_a_weight_leaves_at_most_255_values(load):
     change = np.random.default_rng(0).normal(size=10_000).astype(np.float32)
     in_one_byte = load("_shared.rounding").in_one_byte
@@ -319,15 +274,6 @@ def test_a_drawn_weak_member_starves_or_stalls_and_the_swarm_learns(load, stall_
     figures = weak.weak_member(draw, 1, [], is_dead=False)
     assert len(figures) == (2 if stall_s else 1)
     assert all(accuracy > 40 for accuracy in figures.values())
-
-
-def test_the_search_with_batchnorm_compares_with_plain_layers(command, load, monkeypatch):
-    def measure(_checkout, _function, _number, _repeat, mode, keys):
-        assert mode == "batchnorm"
-        return {"accuracy": 70 if keys == ["train.freeze_batchnorm=false"] else 80}
-
-    monkeypatch.setattr(load("_shared.commit").Checkout, "call", measure)
-    assert command("harm --mode long --batchnorm --first 0 --count 2")["mean"]["gain"] == 10
 
 
 @pytest.mark.slow
