@@ -30,23 +30,40 @@ torch = pytest.importorskip("torch")
 pytestmark = pytest.mark.slow
 
 HERE = Path(__file__).parent
-RELEASE = "0.18"
-MANUAL = pinned(HERE / RELEASE / "manual.txt")
+MANUAL = pinned(HERE / "0.19/manual.txt")
+FILES = "0.18"
+"""The release whose table and sealed model the reader has. By `conftest.py`, it makes all cases
+extended."""
 KINDS = {
-    # The first has no call of p2pfl. The second needs the files of a whole roster of sites.
-    "not run": r"import onnxruntime|await node\.sum\(",
+    # The first two have no call of p2pfl. The third needs the files of a whole roster of sites.
+    "not run": r"import onnxruntime|^WORDS = |await node\.sum\(",
     "test": r"def test_\w+\(swarm",
     "script": r"def train\(rank",
     "application with samples": r"def add_sample\(",
-    "application": r"def make_app\(",
+    "prediction": r"predict\(tokens, lengths\)",
     "node": r"async with p2pfl\.start_node",
     "whole loop": r"^model = torch\.nn\.Linear\(64, 10\)",
     "loop": r"p2pfl\.join\(|in swarm\.|SwarmCallback",
-    "mean": r"swarm\.mean\(",
     "program": "",
 }
-COSTLY = r"steps\(5000|epsilon|import Scenario$|live_swarm|import train|swarm\(.my_task"
-"""Listings with one of these take several seconds, and so belong to the extended tests."""
+KEYBOARD = """
+import torch
+
+tokens, lengths = torch.arange(40).reshape(20, 2) % 5, torch.arange(20) % 2 + 1
+
+
+class model(torch.nn.Embedding):
+    def __init__(self):
+        super().__init__(5, 5)
+
+    def forward(self, tokens, lengths):
+        return super().forward(tokens[torch.arange(len(tokens)), lengths - 1])
+
+
+words = (tokens[torch.arange(20), lengths - 1] + 1) % 5
+train_data = test_data = lambda: torch.utils.data.TensorDataset(tokens, lengths, words)
+learning_rate = 1.0
+"""
 
 
 def kind_of(listing):
@@ -55,12 +72,7 @@ def kind_of(listing):
 
 def each(kind):
     cases = [
-        pytest.param(
-            RELEASE,
-            listing,
-            id=name,
-            marks=[pytest.mark.extended] if re.search(COSTLY, listing, re.M) else [],
-        )
+        pytest.param(FILES, listing, id=name)
         for name, listing in MANUAL.items()
         if kind_of(listing) == kind
     ]
@@ -73,6 +85,7 @@ def _files_that_the_reader_has_made(release, listing, monkeypatch):
         if named := re.match(r"# (\w+\.py)\n", text):
             Path(named[1]).write_text(text, "utf-8")
     Path("listing.py").write_text(listing, "utf-8")
+    Path("keyboard.py").write_text(KEYBOARD, "utf-8")
     Path("clinics").mkdir()
     shutil.copy("new.csv", "clinics/new-patients.csv")
     shutil.copy("sealed.safetensors", "model.safetensors")
@@ -127,18 +140,6 @@ def test_a_loop_with_its_own_model_and_data_learns(release, listing):
     assert torch.load("model.pt")["weight"].equal(models[0].weight)
 
 
-@each("mean")
-def test_counts_are_pooled(release, listing):
-    def program(reader):
-        with reader.join("kitchen", weights := np.ones(4, np.float32)) as swarm:
-            for _ in swarm.steps(1, wait_for=2):
-                swarm.mix(weights)
-            with swarm.together():
-                assert reader.run(listing, tp=3, fp=4 * reader.rank, fn=0)["f1"] == 0.75
-
-    side_by_side(program, 2)
-
-
 @each("script")
 def test_a_whole_script_ends_with_one_good_model_and_saves_its_best(release, listing, swarm):
     train, saves = runpy.run_path("listing.py")["train"], "torch.save" in listing
@@ -174,11 +175,18 @@ async def test_a_node_runs_until_it_stops(release, listing, monkeypatch, capsys)
     assert "2 cycles are done" in capsys.readouterr().out
 
 
-@each("application")
-async def test_an_application_serves_its_nodes_model(release, listing):
-    async with TestClient(TestServer(runpy.run_path("listing.py")["make_app"]("anna"))) as client:
-        response = await client.post("/predict", json=digits().test[0][:3].tolist())
-        assert [label in range(10) for label in await response.json()] == [True] * 3
+@each("prediction")
+async def test_a_model_with_two_inputs_predicts_what_it_has_learnt(release, listing):
+    task = runpy.run_path("keyboard.py")
+    async with p2pfl.start_node(task="keyboard.py", state_dir="state/anna") as node:
+        await until(lambda: node.model().age > 200)
+        names = {"p2pfl": p2pfl, "node": node} | {one: task[one] for one in ("tokens", "lengths")}
+        if "node." in listing:
+            exec(listing, names)
+    if "node." not in listing:
+        exec(listing, names)
+    words = names["words"] if "words" in names else names["outputs"].argmax(-1)
+    assert words.tolist() == task["words"].tolist()
 
 
 @each("application with samples")
