@@ -17,7 +17,6 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
-from types import CoroutineType
 from typing import Any, NoReturn
 
 from p2pfl.errors import P2pflError
@@ -98,10 +97,10 @@ class _Task(asyncio.Task[Any]):
     """A task hashed by creation order, so that a task group's set cancels deterministically."""
 
     def __init__(
-        self, coro: Any, number: int, context: Context, loop: VirtualLoop, name: str | None
+        self, coro: Any, number: int, context: Context | None, loop: VirtualLoop, name: str | None
     ) -> None:
         # before asyncio enters the task in its own set of all
-        self.number, self.context = number, context
+        self.number = number
         super().__init__(coro, context=context, loop=loop, name=name)
 
     def __hash__(self) -> int:
@@ -286,16 +285,14 @@ class VirtualLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Task[Any]:
         """Create a task with a deterministic hash."""
         self._tasks_made += 1
-        context = copy_context() if context is None else context
         return _Task(coro, self._tasks_made, context, self, name)
 
     def _describe_waiters(self) -> str:
-        tasks = sorted(asyncio.all_tasks(self), key=lambda task: getattr(task, "number", 0))
-        lines = [_describe_task(task) for task in tasks[:_MAX_TASKS_LISTED]]
-        if len(tasks) > _MAX_TASKS_LISTED:
-            lines.append(f"and {len(tasks) - _MAX_TASKS_LISTED} more")
-        held = [f"{host.name} is paused" for host in self._paused]
-        return f"nothing is scheduled at {self.time():.3f} s; " + "; ".join(lines + held)
+        tasks = sorted(asyncio.all_tasks(self), key=hash)
+        head = f"nothing is scheduled at {self.time():.3f} s; {len(tasks)} tasks wait"
+        paused = [f"{host.name} is paused" for host in self._paused]
+        waits = map(asyncio.format_call_graph, tasks[:_MAX_TASKS_LISTED])
+        return "\n".join([head, *paused, *waits])
 
     # --- isolation ------------------------------------------------------------------------------
 
@@ -323,12 +320,6 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self._refuse("a real socket is asked for; inside a simulation use the transport")
 
     create_connection = create_server = create_datagram_endpoint = _no_socket
-
-    def _process_events(self, _: list[Any]) -> None:
-        pass
-
-    def _write_to_self(self) -> None:
-        pass
 
 
 def run[T](main: Coroutine[Any, Any, T]) -> T:
@@ -368,14 +359,3 @@ def _nothing() -> None:
 def _ns(seconds: float) -> int:
     """Convert to nanoseconds, rounding up so that a timer never fires early."""
     return -int(-seconds * NS // 1)
-
-
-def _describe_task(task: asyncio.Task[Any]) -> str:
-    """Name a waiting task, its host and its innermost await."""
-    host = task.context.get(HOST) if isinstance(task, _Task) else None
-    where = ""
-    step: Any = task.get_coro()
-    while isinstance(step, CoroutineType) and step.cr_frame is not None:
-        where = f" in {step.cr_code.co_qualname} (line {step.cr_frame.f_lineno})"
-        step = step.cr_await
-    return f"{host.name + ' ' if host else ''}'{task.get_name()}' waits{where}"

@@ -92,9 +92,8 @@ def test_a_deadlock_names_the_waiting_tasks() -> None:
     line = _waits_for_ever.__code__.co_firstlineno + 1
     with pytest.raises(Deadlock, match=r"nothing is scheduled at 2\.000 s") as stuck:
         run(main())
-    assert "n7 'exchanges' waits in Event.wait" in str(stuck.value) or (
-        f"n7 'exchanges' waits in _waits_for_ever (line {line})" in str(stuck.value)
-    )
+    assert "'exchanges'" in str(stuck.value)
+    assert f"line {line}, in async _waits_for_ever" in str(stuck.value)
     assert "n9 is paused" in str(stuck.value)
 
 
