@@ -25,6 +25,7 @@ from p2pfl.cli.secrets import check_arguments
 from p2pfl.errors import CodeError, P2pflError, ProgramError, ProtectionError, memory_errors
 from p2pfl.errors.redaction import redacted
 from p2pfl.support import shell
+from p2pfl.support.groups import first_exception
 from p2pfl.support.system import gc_paused
 from p2pfl.support.text import one_line, printable
 
@@ -213,10 +214,7 @@ def main(args: list[str] | None = None) -> NoReturn:
         ours, others = group.split(P2pflError)
         if ours is None or others is not None:
             raise
-        first: Exception = ours
-        while isinstance(first, ExceptionGroup):
-            first = first.exceptions[0]
-        _fail(first, args)
+        _fail(first_exception(ours), args)
     finally:
         drain_streams()  # a child of multiprocessing ends without its exit handlers
 

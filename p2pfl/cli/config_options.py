@@ -7,6 +7,7 @@ from typing import Any, Literal, get_args, get_origin
 
 import click
 
+from p2pfl.cli.options import combine
 from p2pfl.config import OPTION_ALIASES, field_of
 
 type Option = tuple[str, str, str]
@@ -48,12 +49,7 @@ def config_options(
 ) -> Callable[[Command], Command]:
     """A decorator that adds these options to a command; `complete` has their shell completions."""
 
-    def decorate(command: Command) -> Command:
-        for option in reversed(options):
-            command = _click_option(*option, complete or {})(command)
-        return command
-
-    return decorate
+    return combine(*(_click_option(*option, complete or {}) for option in options))
 
 
 def _click_option(

@@ -14,6 +14,7 @@ import click
 from p2pfl.cli.models import saved_node_argument
 from p2pfl.cli.options import PARTIAL, quiet_option
 from p2pfl.cli.output import echo
+from p2pfl.cli.resolve import credentials_for, find_running, is_running
 from p2pfl.errors import P2pflError, StateError
 from p2pfl.support import system
 from p2pfl.support.text import one_line
@@ -44,7 +45,7 @@ def finish(state_dir: Path, quiet: bool) -> None:
     """
     from p2pfl.storage import state_files
 
-    if not _is_running(state_dir):
+    if not is_running(state_dir):
         raise StateError(_why_not_running(state_dir))
     before = _final(state_dir)
     try:
@@ -77,11 +78,11 @@ def _await_result(state_dir: Path, before: Sealed | None) -> Sealed:
     """
     gives_up_at = time.monotonic() + _PATIENCE_S
     while time.monotonic() < gives_up_at:
-        is_running = _is_running(state_dir)
+        was_running = is_running(state_dir)
         result = _final(state_dir)
         if result is not None and (result != before or _says_ended(state_dir)):
             return result
-        if not is_running:
+        if not was_running:
             raise StateError(f"the node of {state_dir} stopped before the end; start it again")
         threading.Event().wait(_POLL_S)
     raise StateError(
@@ -101,7 +102,6 @@ def _final(state_dir: Path) -> Sealed | None:
 
 def _says_ended(state_dir: Path) -> bool:
     """Whether the node's status says that its run has ended; False if it does not answer."""
-    from p2pfl.cli.resolve import credentials_for, find_running
     from p2pfl.lan.transport.status_request import request_statuses
 
     try:
@@ -112,15 +112,6 @@ def _says_ended(state_dir: Path) -> bool:
         return False
     progress = answer.status.get("progress") if answer.outcome == "node" else None
     return isinstance(progress, dict) and progress.get("state") == "ended"
-
-
-def _is_running(state_dir: Path) -> bool:
-    from p2pfl.storage.identity import is_in_use
-
-    try:
-        return is_in_use(state_dir)
-    except OSError:
-        return False
 
 
 def _why_not_running(state_dir: Path) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import math
 import os
 import signal
@@ -28,7 +27,6 @@ INTERRUPTED = 130
 """Exit code after Ctrl-C."""
 PARTIAL = 3
 """Exit code of a node whose run has ended without a complete result."""
-_OBJECTS_PER_COLLECTION = 50_000
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 json_list_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON list.")
@@ -55,17 +53,6 @@ def combine(*options: Callable[[Any], Any]) -> Callable[[F], F]:
         return command
 
     return decorate
-
-
-@contextmanager
-def gc_slowed() -> Iterator[None]:
-    """Collect rarely while a task loads: it imports libraries, but its data may leave garbage."""
-    usual = gc.get_threshold()
-    gc.set_threshold(_OBJECTS_PER_COLLECTION)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*usual)
 
 
 def missing_packages(*modules: str) -> str:

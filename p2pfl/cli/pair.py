@@ -13,6 +13,7 @@ import click
 from p2pfl.cli.completion import state_dirs
 from p2pfl.cli.options import json_option, quiet_option
 from p2pfl.cli.output import echo
+from p2pfl.cli.retire import report
 from p2pfl.cli.targets import Local, running_node
 from p2pfl.errors import StateError
 from p2pfl.storage.state_files import KEYS_REQUEST
@@ -100,13 +101,7 @@ def lock_out(
         members = tuple(one["node"] for one in plan["locked_out"])
         shown = [one["node"] for one in plan["members"]]
     answer = _change_key(state_dir, members, keep, shown)
-    if as_json:
-        echo(json.dumps(answer))
-        return
-    for line in () if quiet else _outcome(answer):
-        echo(one_line(line))
-    for line in _doubts(answer):
-        echo(one_line(line), err=True)
+    report(answer, _outcome(answer), _doubts(answer), as_json=as_json, quiet=quiet)
 
 
 def _ask(state_dir: Path, **question: object) -> dict[str, Any]:

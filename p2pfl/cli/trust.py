@@ -21,7 +21,7 @@ import click
 
 from p2pfl.cli.access import KEY_HELP
 from p2pfl.cli.completion import node_names, state_dirs, swarms
-from p2pfl.cli.new_files import overwrite_option
+from p2pfl.cli.new_files import overwrite_option, write_new
 from p2pfl.cli.options import (
     FloatRange,
     UserPath,
@@ -35,7 +35,6 @@ from p2pfl.cli.product_parts import products
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials import certificates, keys
 from p2pfl.lan.credentials.keys import ADMISSION, SWARM, SwarmKey, group_digits
-from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.files import read_user_text
 from p2pfl.support.presence import exists, is_file
 from p2pfl.support.text import nfc, one_line, printable
@@ -131,7 +130,7 @@ def write_secret(path: Path, text: str) -> None:
     """
     if exists(path):
         raise ConfigError(f"{path} exists, and may be the only copy of a key; give a new --out")
-    _write(path, text.encode(), private=True)
+    write_new(path, text.encode())
 
 
 _qr_option = click.option(
@@ -144,14 +143,6 @@ def _print_qr(text: str) -> None:
 
     # upper case gives a smaller QR code, and keys and invitations are case-insensitive
     segno.make(text.upper(), micro=False).terminal(out=sys.stdout, compact=True)
-
-
-def _write(path: Path, data: bytes, *, private: bool = False) -> None:
-    try:
-        with atomic_write(path, private=private) as file:
-            file.write(data)
-    except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}; give another --out") from None
 
 
 # --- swarm keys ----------------------------------------------------------------------------------
@@ -229,7 +220,7 @@ def _new_strict(out: Path | None, as_json: bool) -> None:
         out.mkdir(mode=0o700, parents=True, exist_ok=True)
     except OSError as error:
         raise ConfigError(f"--out {out}: {error.strerror}; give another folder") from None
-    _write(public, certificates.pem(certificates.authority_certificate(new_key)))
+    write_new(public, certificates.pem(certificates.authority_certificate(new_key)), private=False)
     write_secret(
         secret, f"# admits nodes to swarm {new_key.tag}; keep it offline\n{new_key.text}\n"
     )
@@ -435,7 +426,7 @@ def issue(
     now = time.time()
     valid = now - certificates.BACK_S, now + days * 86_400
     chain = certificates.issue(admission, public, *valid, takes_part=not read_only)
-    _write(out, chain.pem)
+    write_new(out, chain.pem, private=False)
     until = chain.owner.until
     _print_result(
         as_json,
@@ -494,7 +485,7 @@ def revoke(words: tuple[str, ...], key_file: str, out: Path, as_json: bool) -> N
     known = revocations.read(out) if exists(out) else {}
     before = read_user_text(out, "deny list").encode() if exists(out) else b""
     revocation = revocations.sign(admission, node, int(time.time()))
-    _write(out, before + revocations.line(revocation))
+    write_new(out, before + revocations.line(revocation), private=False)
     count = len(known.keys() | {node})
     _print_result(
         as_json,

@@ -25,7 +25,14 @@ from aiohttp import hdrs, web
 
 from p2pfl.access.following import OTHER_KEY
 from p2pfl.dashboard.loopback import LoopbackServer
-from p2pfl.dashboard.server import DATA_VIEW, EVENTS, HEADERS, INDEX, METRICS, asset, error_response
+from p2pfl.dashboard.server import (
+    EVENTS,
+    HEADERS,
+    METRICS,
+    data_view,
+    error_response,
+    page_file,
+)
 from p2pfl.errors import ConfigError, PeerForeign
 from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.transport.listener import abort
@@ -82,19 +89,13 @@ class Proxy:
     async def serve(self) -> None:
         """Serve until cancelled, including connections made before the call."""
         routes = [
-            web.get("{address}/", self._file),
-            web.get("{address}/data", self._data_view),
-            web.get("{address}/assets/{name}", self._file),
+            web.get("{address}/", page_file),
+            web.get("{address}/data", data_view),
+            web.get("{address}/assets/{name}", page_file),
             web.get("{address}/{path:v1/(?:view|data|status|live)|metrics}", self._relay),
         ]
         async with session(self._credentials, _CONNECT_S) as self._client:
             await self._server.serve(routes)
-
-    async def _file(self, request: web.Request) -> web.StreamResponse:
-        return asset(request, request.match_info.get("name", INDEX))
-
-    async def _data_view(self, request: web.Request) -> web.StreamResponse:
-        return asset(request, DATA_VIEW)
 
     async def _relay(self, request: web.Request) -> web.StreamResponse:
         """Stream the node's response to the browser."""

@@ -122,24 +122,18 @@ class DashboardServer:
                 return error_response(HTTPStatus.SERVICE_UNAVAILABLE, "the node is starting")
             return await _respond(request, await state.data.json(), "application/json")
 
-        async def data_view(request: web.Request) -> web.StreamResponse:
-            return asset(request, DATA_VIEW)
-
         async def scrape(request: web.Request) -> web.StreamResponse:
             render = metrics()
             return await _respond(request, render(), METRICS)
-
-        async def page(request: web.Request) -> web.StreamResponse:
-            return asset(request, request.match_info.get("name", INDEX))
 
         app.router.add_get("/v1/view", self._guard(view))
         app.router.add_get("/v1/live", self._guard(self._live), allow_head=False)
         app.router.add_get("/v1/data", self._guard(data))
         app.router.add_get("/metrics", self._guard(scrape))
         if self._is_shown:
-            app.router.add_get("/", self._guard(page))
+            app.router.add_get("/", self._guard(page_file))
             app.router.add_get("/data", self._guard(data_view))
-            app.router.add_get("/assets/{name}", self._guard(page))
+            app.router.add_get("/assets/{name}", self._guard(page_file))
 
         async def end(_: web.Application) -> None:
             await state.take_leave()
@@ -299,3 +293,13 @@ def asset(
     if any(tag.value in (found.etag, "*") for tag in request.if_none_match or ()):
         return web.Response(status=HTTPStatus.NOT_MODIFIED, headers=headers)
     return web.Response(body=found.data, headers={**headers, hdrs.CONTENT_TYPE: found.content_type})
+
+
+async def page_file(request: web.Request) -> web.StreamResponse:
+    """Serve the asset that the route names, or else the page itself."""
+    return asset(request, request.match_info.get("name", INDEX))
+
+
+async def data_view(request: web.Request) -> web.StreamResponse:
+    """Serve the page that compares the sites' tables."""
+    return asset(request, DATA_VIEW)

@@ -17,8 +17,7 @@ import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
-from functools import cache, cached_property, partial
-from operator import attrgetter
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -39,6 +38,7 @@ from p2pfl.ports import REQUEST_PROGRESS, PeerAnnouncement, Relay, Service, Traf
 from p2pfl.sim.bandwidth import Bandwidth
 from p2pfl.sim.faults import Conditions, Links
 from p2pfl.sim.loop import NS, HostContext, VirtualLoop
+from p2pfl.support.frozen import replaced
 
 FORWARD_S = 0.5
 """A relay's timeout for an indirect probe, as in the real transport."""
@@ -465,7 +465,7 @@ class Network:
             return packet
         sent = body.payload
         mine = Encoded(sent.codec, sent.size, sent.data.copy(), sent.part, sent.shapes)
-        return replaced(packet, "body", replaced(body, "payload", mine))
+        return replaced(packet, body=replaced(body, payload=mine))
 
 
 @dataclass(slots=True)
@@ -484,22 +484,6 @@ def nbytes_of(packet: Packet) -> int:
     """Return a packet's size on the wire."""
     payload = payload_of(packet.body)
     return len(wire.header(packet)) + (payload.nbytes if payload is not None else 0)
-
-
-def replaced[T](value: T, name: str, other: Any) -> T:
-    """As `dataclasses.replace` with one field, but several times as fast."""
-    kind: Any = type(value)
-    fields, place = _fields(kind, name)
-    values = list(fields(value))
-    values[place] = other
-    copy: T = kind(*values)
-    return copy
-
-
-@cache
-def _fields(kind: type, name: str) -> tuple[Callable[[Any], tuple[Any, ...]], int]:
-    names = list(kind.__dataclass_fields__)  # type: ignore[attr-defined]
-    return attrgetter(*names), names.index(name)
 
 
 def discard(_: Packet | PeerError) -> None:

@@ -20,8 +20,8 @@ import gc
 import hashlib
 import logging
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -49,11 +49,15 @@ from p2pfl.sim.loop import HostContext, VirtualLoop
 from p2pfl.sim.network import MemoryDiscovery, MemoryTransport, Network
 from p2pfl.sim.overhead import Overhead
 from p2pfl.sim.program import Program, SimulatedNode
+from p2pfl.support.groups import first_exception
+from p2pfl.support.system import gc_slowed
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 _PORT = 4000
+_GC_THRESHOLDS = 100_000, 20, 50
+"""Rescanning millions of long-lived objects is slow."""
 EPOCH_S = 1.7e9
 """Unix time at which every world begins."""
 _KEPT_MODELS_BYTES = 4e6
@@ -181,7 +185,7 @@ class World:
         gc.collect()  # frees the previous world
         with (
             asyncio.Runner(loop_factory=lambda: self.loop) as runner,
-            _relaxed_gc(),
+            gc_slowed(*_GC_THRESHOLDS),
             isolated(self.loop),
         ):
             return runner.run(self._play(script))
@@ -196,7 +200,7 @@ class World:
 
         It makes no task, whose number would change the order in which others are cancelled.
         """
-        with _relaxed_gc(), isolated(self.loop):
+        with gc_slowed(*_GC_THRESHOLDS), isolated(self.loop):
             self.loop.run_until_complete(reached)
 
     def close(self, script: asyncio.Task[Any]) -> None:
@@ -426,18 +430,17 @@ class World:
 
     async def _run_process(self, host: Host, process: Process, running: Awaitable[str]) -> None:
         try:
-            reason = await running
+            await running
             if host.process is process:
                 self.on_finished(host)
         except asyncio.CancelledError:
-            reason = "cancelled"
+            pass
         except (P2pflError, ExceptionGroup, ValueError, ArithmeticError, LookupError) as error:
-            reason = "died"
             if not process.transport.is_unplugged:
-                self.deaths[host.name] = _describe_error(error)
+                first = first_exception(error)
+                self.deaths[host.name] = f"{type(first).__name__}: {first}"
                 log.warning("%s died: %s", host.name, self.deaths[host.name])
                 log.debug("%s died", host.name, exc_info=error)
-        log.debug("%s ended: %s", host.name, reason)
         self._mark_down(host, process)
 
     def _mark_down(self, host: Host, process: Process) -> None:
@@ -450,29 +453,12 @@ class World:
         self._recorder.on_down(host.place)
 
 
-@contextmanager
-def _relaxed_gc() -> Iterator[None]:
-    """Collect garbage rarely, because rescanning millions of long-lived objects is slow."""
-    before = gc.get_threshold()
-    gc.set_threshold(100_000, 20, 50)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*before)
-
-
 def _address(place: int) -> str:
     return f"10.{place >> 16 & 255}.{place >> 8 & 255}.{place & 255}:{_PORT}"
 
 
 def _identity(seed: int, place: int, wiped: int) -> str:
     return hashlib.blake2b(f"{seed} {place} {wiped}".encode(), digest_size=16).hexdigest()
-
-
-def _describe_error(error: BaseException) -> str:
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return f"{type(error).__name__}: {error}"
 
 
 def rng_for(seed: int, concern: str, *numbers: int) -> np.random.Generator:

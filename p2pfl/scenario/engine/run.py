@@ -39,12 +39,6 @@ _FIRST_SAMPLE_S = 0.02
 type Show = Callable[[Progress], None]
 
 
-def first_exception(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """Unwrap the first exception of nested exception groups."""
-    inner = group.exceptions[0]
-    return first_exception(inner) if isinstance(inner, BaseExceptionGroup) else inner
-
-
 class Run:
     """One execution of a scenario on a stage.
 

@@ -43,7 +43,7 @@ from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.members import Status, are_stuck, have_unlike_models
 from p2pfl.scenario.engine.node_warnings import NodeWarnings
 from p2pfl.scenario.engine.observe import Recorder, Sample, by_name, from_journals
-from p2pfl.scenario.engine.run import Run, Show, first_exception
+from p2pfl.scenario.engine.run import Run, Show
 from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.engine.tables import products
 from p2pfl.scenario.load import topology_rules
@@ -69,6 +69,7 @@ from p2pfl.scenario.trace import Floats, Presence, Trace
 from p2pfl.sim.faults import Conditions, Link
 from p2pfl.storage.kept_models import choose_model
 from p2pfl.support.atomic_write import write_private
+from p2pfl.support.groups import first_exception
 
 log = logging.getLogger(__name__)
 

@@ -8,7 +8,7 @@ A record is *recognised* if some basis holds more of it than any basis holds of 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 import numpy as np
@@ -20,6 +20,7 @@ from p2pfl.gossip.rules.links.budget import RANK, budget_of
 from p2pfl.gossip.rules.low_rank import basis
 from p2pfl.gossip.rules.low_rank.directions import Directions
 from p2pfl.gossip.rules.low_rank.shapes import Shapes
+from p2pfl.learning.comparison.device import finished
 from p2pfl.learning.private.inversion import Target
 from p2pfl.ports import Learner
 
@@ -78,13 +79,4 @@ def _sent_bases(learner: Learner, shapes: Shapes, number: int, target: Target) -
             if side.shapes.matrices[number].has_basis_over_rows == target.is_transposed:
                 codes = np.empty(side.shapes.basis_at.stop, np.uint8)
                 basis.encode(side.shapes, side.bases, codes)
-                yield _result(basis.decoded(side.shapes, codes))[number]
-
-
-def _result[T](work: Generator[None, None, T]) -> T:
-    try:
-        while True:
-            next(work)
-    except StopIteration as stop:
-        result: T = stop.value
-        return result
+                yield finished(basis.decoded(side.shapes, codes))[number]

@@ -34,7 +34,7 @@ from p2pfl.scenario.engine.capacity import check_capacity
 from p2pfl.scenario.engine.churn import scenario_step_times
 from p2pfl.scenario.engine.epochs import partial_seals
 from p2pfl.scenario.engine.observe import Recorder, Sample
-from p2pfl.scenario.engine.run import Run, Show, first_exception
+from p2pfl.scenario.engine.run import Run, Show
 from p2pfl.scenario.load import common_config, topology_rules
 from p2pfl.scenario.replay import EventLog, LoggedEvent
 from p2pfl.scenario.sim_engine.hosts import HostStage
@@ -48,6 +48,7 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Host
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
+from p2pfl.support.groups import first_exception
 
 STEPWISE_NODES = 5
 """Up to so many nodes get the torch learner of a device. That rules batches out, without which
