@@ -110,11 +110,6 @@ class Disk:
         self._check_room()
         self.models[file_stem(model.saved.provenance)] = replace(model, saved=_copy(model.saved))
 
-    def keep_question(self, name: str, data: bytes) -> None:
-        """Write a file of `questions`; raises as `save`."""
-        self._check_room()
-        self.questions[name] = data
-
     def listing(self) -> Listing:
         """List the checkpoint and the kept models, as `p2pfl models` does."""
         models = [file.listed() for file in self._files().values()]
@@ -137,23 +132,9 @@ class Disk:
         file = self._files().get(LATEST)
         return None if file is None else file.stored()
 
-    def copy(self) -> Disk:
-        """A backup of its files."""
-        return replace(
-            self,
-            models=dict(self.models),
-            questions=dict(self.questions),
-            is_full=False,
-            is_torn=False,
-        )
-
-    def forget_identity(self) -> None:
-        """Delete only the identity, as a user does for a copied state."""
-        self.incarnation, self.node = 0, ""
-
     def wipe(self) -> None:
         """Erase everything, the identity too."""
-        self.forget_identity()
+        self.incarnation, self.node = 0, ""
         self.forget_model()
         self.questions, self.quota = {}, None
 

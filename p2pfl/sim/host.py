@@ -244,7 +244,6 @@ class Host:
         clock_ahead_s: how far its clock is ahead of virtual time.
         process: None while it is down.
         wiped, starts: number of disk wipes, and of nodes that were started.
-        cycles: cycles completed when it last went down.
         bytes_out, messages: totals of its earlier processes.
     """
 
@@ -266,7 +265,6 @@ class Host:
     process: Process | None = None
     wiped: int = 0
     starts: int = 0
-    cycles: int = 0
     bytes_out: int = 0
     messages: int = 0
 

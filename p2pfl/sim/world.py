@@ -32,7 +32,6 @@ from numpy.typing import NDArray
 from p2pfl.config import NodeConfig, PrivacyConfig, StatusConfig
 from p2pfl.core.events import Event, Fault
 from p2pfl.errors import P2pflError
-from p2pfl.gossip.rules.exchange.reply_cache import SEQS_PER_INCARNATION
 from p2pfl.modes import choose_mode
 from p2pfl.node import Node, check_config
 from p2pfl.node.model_change import convert_checkpoint, run_following
@@ -41,7 +40,7 @@ from p2pfl.node.start import after_set_aside
 from p2pfl.node.training.kept_models import KeptModels
 from p2pfl.ports import Learner, PeerAnnouncement, Transport, with_defaults
 from p2pfl.runtime.recorder import BUG
-from p2pfl.sim.disk import Disk, OpenDisk
+from p2pfl.sim.disk import OpenDisk
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.host import Device, Host, Presence, Process, SimSigner, at_once, without_cues
 from p2pfl.sim.isolation import isolated
@@ -415,17 +414,6 @@ class World:
         host.disk.wipe()
         host.wiped += 1
 
-    def forget_identity(self, host: Host) -> None:
-        """Erase the identity of a host that is down, and nothing else."""
-        host.disk.forget_identity()
-        host.wiped += 1
-
-    def restore(self, host: Host, backup: Disk) -> None:
-        """Give a host that is down a copy of a disk: its own earlier one, or another host's."""
-        host.disk = backup.copy()
-        number = self.rng("copy", host.place, host.starts).integers(1, 2**31)
-        host.first_seq = int(number) * SEQS_PER_INCARNATION
-
     # --- processes ------------------------------------------------------------------------------
 
     async def _run_process(self, host: Host, process: Process, running: Awaitable[str]) -> None:
@@ -446,7 +434,6 @@ class World:
     def _mark_down(self, host: Host, process: Process) -> None:
         if host.process is not process:
             return
-        host.cycles = process.node.progress.cycles
         host.bytes_out += process.transport.traffic.bytes_out
         host.messages += process.transport.messages
         host.presence, host.process = Presence.DOWN, None

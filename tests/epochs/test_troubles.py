@@ -11,6 +11,7 @@ from p2pfl.sim.threads import sleep
 from tests.loop.digits import SIZE, Digits, loss_of
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops
+from tests.sim.backups import backup_of, forget_identity, restore_backup
 from tests.sim.troubles import lose_large_messages
 from tests.tiers import extended_case
 
@@ -82,14 +83,14 @@ def test_a_member_with_a_restored_backup_is_told_and_ends_nothing(
 
     async def restore():
         await run_for(3, loops, b)
-        backup = host.disk.copy()
+        backup = backup_of(host.disk)
         for _ in range(starts_since):
             await run_for(3, loops, b)
-        loops.world.restore(host, backup)
+        restore_backup(loops.world, host, backup)
         with pytest.raises(RunError, match="from a backup, or was copied; delete"):
             await loops.run("b", b)
         if follows_advice:
-            loops.world.forget_identity(host)
+            forget_identity(host)
             await loops.run("b", b)
 
     play(loops, a, meanwhile=restore)
@@ -105,11 +106,11 @@ def test_a_member_that_finds_its_lost_state_again_counts_once(signs):
 
     async def lose_and_find():
         await run_for(5, loops, b)
-        backup = host.disk.copy()
+        backup = backup_of(host.disk)
         loops.world.wipe(host)
         await run_for(15, loops, b)
         await asyncio.sleep(0.5)
-        loops.world.restore(host, backup)
+        restore_backup(loops.world, host, backup)
         await loops.run("b", b)
 
     play(loops, a, meanwhile=lose_and_find)

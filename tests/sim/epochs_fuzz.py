@@ -25,6 +25,7 @@ from p2pfl.sim.threads import sleep
 from tests.loop import epochs
 from tests.loop.digits import SIZE, Digits, loss_of
 from tests.loop.programs import Loops
+from tests.sim.backups import forget_identity
 from tests.sim.mishaps import check_disk, checked, conditions_of, pick
 from tests.sim.troubles import Troubles
 
@@ -159,7 +160,7 @@ class _Run:
             if "from a backup" in str(error):
                 if host not in self.mishaps.restored:
                     self._failures.append(f"{host.name} is told of a backup that it has not got")
-                self.world.forget_identity(host)  # as the error says
+                forget_identity(host)  # as the error says
                 await self._run(host)
                 return
         del self._running[host]

@@ -26,6 +26,7 @@ from p2pfl.sim.host import Presence
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import EPOCH_S, World
 from p2pfl.storage.restore import restore
+from tests.sim.backups import backup_of, forget_identity, restore_backup
 from tests.sim.fleet_checks import LOOK_EVERY_S, Checks, Memory, Ruling
 from tests.sim.fleet_kinds import LOOPS, PRIVACY, RELAY, TABLE, LoopProgram, kinds_of, program_of
 from tests.sim.fleet_models import (
@@ -193,7 +194,7 @@ class Fleet:
             self._backups.setdefault(host, self._backup(host))
 
     def _backup(self, host):
-        return host.disk.copy(), copy(self.checks.memory[host].decisions)
+        return backup_of(host.disk), copy(self.checks.memory[host].decisions)
 
     # --- devices ---------------------------------------------------------------------------------
 
@@ -295,11 +296,11 @@ class Fleet:
             disk, decisions = self._backups.pop(host, None) or self._backup(host)
             has_run_since = (disk.node, disk.incarnation) != (host.disk.node, host.disk.incarnation)
             self._tell(f"d{host.place} gets its backup")
-            self.world.restore(host, disk)
+            restore_backup(self.world, host, disk)
             if host in self._loops:
                 self._loops[host].forget_file()
             if has_run_since:
-                self.world.forget_identity(host)
+                forget_identity(host)
             self.checks.memory[host] = Memory(decisions)
             await self._start(host)
 

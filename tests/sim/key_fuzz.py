@@ -29,6 +29,7 @@ from p2pfl.sim.host import Presence
 from p2pfl.sim.threads import in_thread
 from tests.fuzz.feeding import scratch
 from tests.sim import fleet_fuzz
+from tests.sim.backups import forget_identity
 from tests.sim.fleet_fuzz import CALM, Fleet, shrunk
 from tests.sim.fleet_kinds import LOADING, LOOPS, RELAY, kinds_of
 from tests.sim.fleet_models import CYCLE_STEPS
@@ -185,7 +186,7 @@ class KeyedFleet(Fleet):
         except StateError:
             assert host.disk.node in self.key_checks.lost
             self._tell(f"d{host.place} is told that it is locked out, and gets a new id")
-            self.world.forget_identity(host)
+            forget_identity(host)
             self._choose_key(end, command)
         else:
             self.key_checks.first = self.key_checks.first or ring.secret
@@ -289,7 +290,7 @@ class KeyedFleet(Fleet):
             if ring := self._ring_backups.pop(host, None):
                 self._tell(f"d{host.place} gets its backup")
                 (self.world.ends[host].path / files.RING_FILE).write_bytes(ring)
-                self.world.forget_identity(host)
+                forget_identity(host)
             await self._start(host)
 
     # --- disks -----------------------------------------------------------------------------------

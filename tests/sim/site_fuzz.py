@@ -13,6 +13,7 @@ import numpy as np
 
 from p2pfl.products.tables.spec.spec_file import spec_of_model
 from tests.products.tables.made_up import patients
+from tests.sim.backups import forget_identity
 from tests.sim.mishaps import Mishaps, check_disk, checked, conditions_of, pick
 from tests.sim.sites import Sites
 from tests.sim.stalls import Stalls
@@ -69,7 +70,7 @@ class _Run:
 
     def _lose_state(self, host):
         self.world.kill(host)
-        pick(self._rng, [self.world.wipe, self.world.forget_identity])(host)
+        pick(self._rng, [self.world.wipe, forget_identity])(host)
 
     def _leave_for_days(self, host):
         self.world.kill(host)

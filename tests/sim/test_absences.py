@@ -7,6 +7,7 @@ import pytest
 from p2pfl.core.events import Fault, Started
 from p2pfl.core.replication.documents import RETIRED
 from tests.products.tables.made_up import patients
+from tests.sim.backups import backup_of, forget_identity, restore_backup
 from tests.sim.sites import Sites, until
 from tests.tiers import extended_case
 
@@ -106,7 +107,7 @@ def test_a_site_counts_once_whatever_happened_to_its_identity(sites, loses, rows
         await until(sites.have_mixed)
         for _ in range(3):
             await sites.stop(west)
-            getattr(sites.world, loses)(west)
+            (sites.world.wipe if loses == "wipe" else forget_identity)(west)
             sites.write(west, patients(rows, 1))
             west.name = name
             await asyncio.sleep(1)
@@ -148,7 +149,7 @@ def test_a_copied_state_is_reported_and_the_spec_comes_to_rest(sites, behind_nat
         sites.start(third, original)
         await until(sites.have_mixed)
         await sites.stop(original)
-        sites.world.restore(copy, original.disk)
+        restore_backup(sites.world, copy, original.disk)
         sites.start()
         await asyncio.sleep(30)
         before = starts()
@@ -158,7 +159,7 @@ def test_a_copied_state_is_reported_and_the_spec_comes_to_rest(sites, behind_nat
         assert not copy_warnings(sites, third)
         for warned in [host for host in (copy, original) if copy_warnings(sites, host)]:
             await sites.stop(warned)
-            sites.world.forget_identity(warned)
+            forget_identity(warned)
             sites.start(warned)
         await until(lambda: sites.have_mixed() and len(counted(third)) == 3)
         assert sites.spec(third).classes == THREE_CLASSES
@@ -173,7 +174,7 @@ def test_a_backup_is_reported_after_all_have_restarted_and_a_crash_is_not(sites)
     async def script():
         sites.start(west)
         await asyncio.sleep(3)
-        backup = west.disk.copy()
+        backup = backup_of(west.disk)
         sites.start(east)
         await until(sites.have_mixed)
         for crash in range(3):
@@ -186,7 +187,7 @@ def test_a_backup_is_reported_after_all_have_restarted_and_a_crash_is_not(sites)
         await asyncio.sleep(5)
         assert not copy_warnings(sites, west)
         await sites.stop()
-        sites.world.restore(west, backup)
+        restore_backup(sites.world, west, backup)
         sites.start()
         await until(lambda: copy_warnings(sites, west))
 

@@ -13,6 +13,7 @@ from p2pfl.core.events import Fault
 from p2pfl.core.results.listing import MODELS_MAX
 from p2pfl.products.tables.model.network import Network
 from p2pfl.products.tables.spec.spec_file import spec_of_model
+from tests.sim.backups import backup_of, forget_identity, restore_backup
 from tests.sim.site_fuzz import rows_of
 from tests.sim.sites import Events, Sites, until
 
@@ -51,7 +52,7 @@ def test_a_month_of_restarts_absences_growth_and_a_backup_loses_nothing_and_stay
         if number == RESTORED:  # its owner does what the warning says
             assert [place for place, _ in events] == [2]
             await swarm.stop(sites[2])
-            swarm.world.forget_identity(sites[2])
+            forget_identity(sites[2])
             swarm.start(sites[2])
             await asyncio.sleep(DAY_S)
         await until(swarm.have_mixed)
@@ -70,9 +71,9 @@ def test_a_month_of_restarts_absences_growth_and_a_backup_loses_nothing_and_stay
     async def script():
         for number in range(DAYS):
             if number == BACKED_UP:
-                backup = sites[2].disk.copy()
+                backup = backup_of(sites[2].disk)
             if number == RESTORED:
-                swarm.world.restore(sites[2], backup)
+                restore_backup(swarm.world, sites[2], backup)
             await day(number)
             if number in (6, DAYS - 3):  # all are stopped
                 gc.collect()

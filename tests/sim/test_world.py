@@ -129,10 +129,9 @@ def age(world: World, place: int = 0) -> int:
 async def test_a_crash_loses_memory_and_keeps_the_disk(world, recorder) -> None:
     host = world.hosts[0]
     await asyncio.sleep(3.5)
-    before, identity, cycles = age(world), host.disk.node, host.node.progress.cycles  # type: ignore[union-attr]
+    before, identity = age(world), host.disk.node
     world.kill(host)
     assert (host.presence, host.process, host.node) == (Presence.DOWN, None, None)
-    assert host.cycles == cycles
     await asyncio.sleep(1.0)
     assert recorder.of(Stopped) == [], "no graceful shutdown"
     world.start(host)

@@ -3,6 +3,7 @@
 import asyncio
 
 from p2pfl.sim.faults import Conditions, Link
+from tests.sim.backups import backup_of, restore_backup
 from tests.sim.mishaps import Mishaps, pick
 
 _RESTART_S = 7.0
@@ -93,11 +94,11 @@ class Troubles(Mishaps):
     # --- state -----------------------------------------------------------------------------------
 
     def back_up(self, host):
-        self._backups[host] = host.disk.copy()
+        self._backups[host] = backup_of(host.disk)
 
     def restore_backup(self, host):
         self.kill(host)
-        self._world.restore(host, self._backups[host])
+        restore_backup(self._world, host, self._backups[host])
         self.restored.add(host)
 
     def lose_state(self, host):

@@ -43,7 +43,8 @@ class QuestionFiles:
         """See `Files`."""
         if self._is_off():
             raise OSError(EBADF, "the node has stopped")
-        self._disk.keep_question(name, data)
+        self._disk._check_room()
+        self._disk.questions[name] = data
 
     def delete(self, name: str) -> None:
         """See `Files`."""
