@@ -10,7 +10,7 @@ request would stall the node.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 
 from p2pfl.dashboard.view import number
 
@@ -69,9 +69,6 @@ class Curves:
         self._nodes: dict[str, Curve] = {}
         self._swarm = Curve()
         self._figures: tuple[float | None, ...] = ()
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._nodes)
 
     def node(self, node: str, at: float, accuracy: object, loss: object) -> None:
         """Add a node's evaluation at Unix time `at`; a value that is not a number is a gap."""

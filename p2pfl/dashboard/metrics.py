@@ -58,10 +58,6 @@ class Metrics:
         self.text = Cached(lambda: generate_latest(self._registry), _FRESH_S, clock)
         """Returns the current metrics, in Prometheus's text format."""
 
-    def describe(self) -> Iterator[Metric]:
-        """Describe nothing, so that registering does not read the node's status."""
-        return iter(())
-
     def collect(self) -> Iterator[Metric]:
         """Yield every metric."""
         status = {**self._state.status(), "streams": self._state.watchers}

@@ -155,9 +155,7 @@ def _who_is_missing(report: Report) -> Iterator[str]:
 
 
 def summary(report: Report) -> dict[str, str]:
-    """Answers by question; none if the check has failed."""
-    if report.verification.status == "failed":
-        return {}
+    """Answers by question, for a report whose check has not failed."""
     answers = {
         "What does it predict?": _purpose(report),
         WHERE: _origin(report),

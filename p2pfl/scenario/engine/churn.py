@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
 from p2pfl.scenario.engine.traces import read_changes, read_step_times
-from p2pfl.scenario.spec import Churn, Compute, Scenario, Who, count_of, resolve_names
+from p2pfl.scenario.spec import Churn, Compute, Scenario, count_of
 
 type Intervals = Iterable[tuple[float, float]]
 """Sorted (begin, end) intervals in which a node is offline; the last end may be infinite."""
@@ -143,21 +143,8 @@ def _actions(
 # --- node selection -------------------------------------------------------------------------------
 
 
-def select_nodes(who: Who, nodes: int, up: Sequence[int], rng: np.random.Generator) -> list[int]:
-    """Resolve a node selector to sorted indices.
-
-    Args:
-        who: names and ranges select exactly those nodes, up or not; a share (of `up`, at least one)
-            or a number (at most all of `up`) is drawn at random.
-        nodes: the number of all nodes.
-        up: indices of the candidates for a random draw.
-        rng: used for a share or a number only.
-
-    Raises:
-        ConfigError: a name is unknown.
-    """
-    if isinstance(who, tuple):
-        return sorted(resolve_names(who, nodes))
+def draw_nodes(who: int | float, up: Sequence[int], rng: np.random.Generator) -> list[int]:
+    """Draw a share (at least one) or a number (at most all) of the indices in `up`, sorted."""
     drawn = rng.choice(np.array(up, np.intp), min(count_of(who, len(up)), len(up)), replace=False)
     return sorted(int(index) for index in drawn)
 

@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 
 from p2pfl.core.topology import Rule
-from p2pfl.scenario.engine.churn import ChurnAction, initially_absent, schedule, select_nodes
+from p2pfl.scenario.engine.churn import ChurnAction, draw_nodes, initially_absent, schedule
 from p2pfl.scenario.engine.injectors import INJECTORS, is_users
 from p2pfl.scenario.engine.stage import Stage, Undo
 from p2pfl.scenario.load import topology_rule
@@ -305,7 +305,7 @@ class Director:
     def _select(self, who: Who, among: Sequence[int]) -> list[int]:
         if isinstance(who, tuple):
             return sorted(resolve_names(who, self._scenario.nodes, self.labels.indices))
-        return select_nodes(who, self._scenario.nodes, among, self._rng)
+        return draw_nodes(who, among, self._rng)
 
     def _names_text(self, indices: Sequence[int]) -> str:
         if len(indices) > _LISTED:

@@ -85,9 +85,7 @@ def _with_central(trace: Trace, clock: Clock) -> Trace:
             how = f"{name}: the same steps, in synchronous rounds of about {length}"
             rounds = max(math.ceil(history.seconds * history.steps_per_s / round_steps), 1)
             times = np.linspace(0, history.seconds, rounds + 1)
-            steps = history.steps_by(times)
-            mean_steps = steps[-1].max() / rounds  # fewer than `round_steps` after absences
-            models = central.train_fedavg(clients, steps, mean_steps, measure.fedprox_mu)
+            models = central.train_fedavg(clients, history.steps_by(times[1:]), measure.fedprox_mu)
             trace = _with_curve(trace, "fedavg", how, times, models, clients, clock)
     return trace
 

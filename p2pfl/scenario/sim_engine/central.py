@@ -21,7 +21,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.core.parameters import Vector, read_only
-from p2pfl.ports import Evaluation, Learner, Update, Wrapper
+from p2pfl.ports import Learner, Update, Wrapper
 from p2pfl.scenario.checks import known_mean
 from p2pfl.scenario.trace import Floats
 from p2pfl.sim.host import Batchable
@@ -68,32 +68,21 @@ def train_pooled(learner: Learner, steps: Steps) -> Iterator[Vector]:
         yield weights
 
 
-def train_fedavg(
-    learners: Sequence[Learner], steps: Steps, round_steps: float, mu: float = 0.0
-) -> Iterator[Vector]:
-    """Yield the server's weights, (d,), at each of T even times: those of the latest round.
+def train_fedavg(learners: Sequence[Learner], steps: Steps, mu: float = 0.0) -> Iterator[Vector]:
+    """Yield the server's weights, (d,), at the start and after each round.
 
     Args:
         learners: of the n nodes.
-        steps: (T, n) what each node has taken by then.
-        round_steps: what the node with the most steps takes in a round, on average.
+        steps: (rounds, n) what each node has taken by the end of a round.
         mu: weight of FedProx's proximal term.
 
     Raises:
         LearnerError: training diverged.
     """
-    samples = np.arange(len(steps))
-    # the quotient may be a whole number with an error of rounding
-    rounds = max(math.ceil(steps[-1].max() / round_steps - 1e-6), 1)
-    ends = np.linspace(0, samples[-1], rounds + 1)[1:]
-    due = np.stack([np.interp(ends, samples, of_node) for of_node in steps.T], axis=1)
-    of_rounds = np.diff(np.rint(due).astype(np.int64), axis=0, prepend=0)
     weights = learners[0].initial()
-    done = 0
-    for sample in samples:
-        while done < rounds and ends[done] <= sample:
-            weights = _round(learners, read_only(weights), of_rounds[done].tolist(), mu)
-            done += 1
+    yield weights
+    for of_round in np.diff(steps, axis=0, prepend=0):
+        weights = _round(learners, read_only(weights), of_round.tolist(), mu)
         yield weights
 
 
@@ -119,14 +108,10 @@ def _delta(learner: Learner, weights: Vector, steps: int, mu: float) -> Vector:
 
 
 def scores_of(learners: Sequence[Learner], weights: Vector) -> tuple[float, float]:
-    """The `mean_scores` of shared weights with each learner's private values."""
+    """The mean test accuracy and loss with each learner's private values; NaN if unknown."""
     judges = learners if learners[0].has_private else learners[:1]
-    return mean_scores([learner.evaluate(weights) for learner in judges])
-
-
-def mean_scores(found: Sequence[Evaluation]) -> tuple[float, float]:
-    """The mean test accuracy and loss; NaN for one that is unknown."""
-    scores = np.array([(one.accuracy, one.loss) for one in found], np.float64).reshape(-1, 2)
+    found = [learner.evaluate(weights) for learner in judges]
+    scores = np.array([(one.accuracy, one.loss) for one in found], np.float64)
     accuracy, loss = (math.nan if mean is None else mean for mean in map(known_mean, scores.T))
     return accuracy, loss
 

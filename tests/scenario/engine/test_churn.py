@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.engine.churn import initially_absent, schedule, select_nodes, step_times
+from p2pfl.scenario.engine.churn import draw_nodes, initially_absent, schedule, step_times
 from p2pfl.scenario.spec import Compute, Scenario, names
 
 
@@ -172,17 +172,16 @@ def test_a_trace_that_is_not_there_is_a_clear_error() -> None:
 # --- selecting nodes -----------------------------------------------------------------------------
 
 
-def selected(who: Any, up: list[int], seed: int = 0, nodes: int = 10) -> list[int]:
-    return select_nodes(who, nodes, up, np.random.default_rng(seed))
+def selected(who: Any, up: list[int], seed: int = 0) -> list[int]:
+    return draw_nodes(who, up, np.random.default_rng(seed))
 
 
-def test_names_select_exactly_and_counts_are_drawn_from_running_nodes() -> None:
-    assert selected(("n7", "n2-n4"), up=[0]) == [1, 2, 3, 6]
+def test_shares_and_counts_are_drawn_from_running_nodes() -> None:
     up = [1, 3, 5, 7, 9]
     for seed in range(20):
         assert set(selected(2, up, seed)) < set(up)
         assert len(selected(2, up, seed)) == len(selected(0.4, up, seed)) == 2
-    assert selected(99, up, nodes=100) == selected(1.0, up) == up
+    assert selected(99, up) == selected(1.0, up) == up
     assert len(selected(0.01, up)) == 1
     assert selected(0.5, up=[]) == selected(3, up=[]) == []
 

@@ -95,7 +95,7 @@ def test_fedavg_is_the_papers_algorithm_and_absent_nodes_sit_out(mu):
         server += moved / total
         expected.append(server)
     nodes = [quadratic(*pair) for pair in zip(targets, samples, strict=True)]
-    found = train_fedavg(nodes, np.array([[0, 0], [4, 2], [8, 2]]), 4, mu)
+    found = train_fedavg(nodes, np.array([[4, 2], [8, 2]]), mu)
     np.testing.assert_allclose(np.ravel(list(found)), expected, rtol=1e-5)
 
 
