@@ -40,7 +40,6 @@ from p2pfl.support.formats import check_format
 LOG = "events.msgpack.gz"
 """Name of the file in a run's folder."""
 
-_FLUSH_EVENTS = 1024
 _EVENT_BYTES = 2**20
 """Maximum size of one event, so that an untrusted file cannot exhaust memory."""
 _KINDS = {kind: re.sub(r"(?<!^)([A-Z])", r"-\1", kind.__name__).lower() for kind in get_args(Event)}
@@ -86,7 +85,6 @@ class EventLog:
         self.diverged: Diverged | ConfigError | None = None
         self._hash = hashlib.blake2b(digest_size=16)
         self._packer = msgpack.Packer(default=_plain)
-        self._buffer: list[bytes] = []
         self._recorded = recorded
         self._file: IO[bytes] | None = None
         if path is not None:
@@ -101,9 +99,9 @@ class EventLog:
             values += tuple(sorted(event.metrics.items()))  # type: ignore[union-attr]
         packed = self._packer.pack((ns, place, _KINDS[kind], values))
         self.count += 1
-        self._buffer.append(packed)
-        if len(self._buffer) >= _FLUSH_EVENTS:
-            self._flush()
+        self._hash.update(packed)
+        if self._file is not None:
+            self._file.write(packed)
         if self._recorded is not None and self.diverged is None:
             self.diverged = self._difference(packed, self._recorded)
             if self.diverged is not None:
@@ -113,7 +111,6 @@ class EventLog:
 
     def digest(self) -> str:
         """The hash of all events so far: 32 hex digits."""
-        self._flush()
         return self._hash.hexdigest()
 
     def close(self) -> None:
@@ -131,17 +128,9 @@ class EventLog:
 
     def close_file(self) -> None:
         """Flush and close the file; also called after a failure, so that it can be inspected."""
-        self._flush()
         if self._file is not None:
             self._file.close()
             self._file = None
-
-    def _flush(self) -> None:
-        data = b"".join(self._buffer)
-        self._buffer.clear()
-        self._hash.update(data)
-        if self._file is not None:
-            self._file.write(data)
 
     def _difference(
         self, packed: bytes, recorded: Iterator[LoggedEvent]
