@@ -10,16 +10,12 @@ import logging
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import ConfigDict
 
-from p2pfl.config import NonNegative, Positive
-from p2pfl.config.configuring import from_mapping
 from p2pfl.errors import ConfigError
-from p2pfl.scenario.spec import Table
 from p2pfl.scenario.spec.matching import Match, match_numbers
 from p2pfl.scenario.spec.selectors import NameIndex, is_reserved, name_hint
 from p2pfl.support.files import FILE_BYTES, open_bounded
@@ -55,31 +51,14 @@ class Changes(NamedTuple):
     note: str = ""
 
 
-class _Line(Table):
-    """Words the error for a line that is wrong."""
-
-    model_config = ConfigDict(extra="ignore")
-
-
-class _Change(_Line):
-    node: str
-    at: NonNegative
-    up: Literal["0", "1"]
-
-
-class _Device(_Line):
-    node: str = ""
-    step_s: Positive
-
-
 def read_changes(path: str, nodes: int, labels: Mapping[str, int] | None = None) -> Changes:
     """Read a churn trace, with the columns node, at and up.
 
     Raises:
         ConfigError: the file is unreadable or empty, or a line is invalid.
     """
-    trace = _Trace(path, _Change)
-    at = trace.numbers("at", lambda values: values >= 0)
+    trace = _Trace(path, ("node", "at", "up"))
+    at = trace.numbers("at", lambda values: values >= 0, "0 or more seconds")
     origin = float(at.min()) if at.min() >= _UNIX_S else 0.0
     if origin >= _UNIX_MS:
         raise ConfigError(f"{path}: 'at' begins at {origin:.0f}, which is no time in seconds")
@@ -103,8 +82,8 @@ def read_step_times(
     Raises:
         ConfigError: the file is unreadable or empty, or a line is invalid.
     """
-    trace = _Trace(path, _Device)
-    seconds = trace.numbers("step_s", lambda values: values > 0)
+    trace = _Trace(path, ("step_s",))
+    seconds = trace.numbers("step_s", lambda values: values > 0, "more than 0 seconds")
     named = [bool(cell.strip()) for cell in trace.columns.get("node", ())]
     if not any(named):
         trace.warn_of_unused_names(NameIndex.of(labels))
@@ -118,23 +97,23 @@ def read_step_times(
 
 def note_on_step_times(path: str, nodes: int, labels: NameIndex) -> str:
     """As `Changes.note`, of a compute trace; raises as `read_step_times`."""
-    trace = _Trace(path, _Device)
+    trace = _Trace(path, ("step_s",))
     return trace.numbered(nodes, labels).note if "node" in trace.columns else ""
 
 
 class _Trace:
     """The columns of a trace, converted one by one."""
 
-    def __init__(self, path: str, model: type[_Line]) -> None:
+    def __init__(self, path: str, required: tuple[str, ...]) -> None:
         self._path = path
-        self._model = model
-        self._grid = _read_grid(path, tuple(model.model_fields))
+        names = ("node", *required)
+        self._grid = _read_grid(path, names)
         keys = [name_key(name) for name in self._grid.header]
         self.columns: dict[str, RawColumn] = dict(zip(keys, self._grid.columns, strict=True))
-        for name, field in model.model_fields.items():
+        for name in names:
             if keys.count(name) > 1:
                 raise ConfigError(f"{path}: two columns are called '{name}'; rename one")
-            if field.is_required() and name not in keys:
+            if name in required and name not in keys:
                 header = ", ".join(map(quoted, self._grid.header[:10]))
                 raise ConfigError(f"{self.where(0)}: '{name}' is missing; the header has {header}")
         for note in self._grid.notes:
@@ -143,7 +122,9 @@ class _Trace:
     def where(self, row: int) -> str:
         return f"{self._path}, line {self._grid.row_numbers[row]}"
 
-    def numbers(self, name: str, is_valid: Callable[[Floats], NDArray[np.bool_]]) -> Floats:
+    def numbers(
+        self, name: str, is_valid: Callable[[Floats], NDArray[np.bool_]], expected: str
+    ) -> Floats:
         column = self.columns[name]
         marks = proven_marks(column)
         mark = decide_mark(column, marks, marks, self._grid.separator)
@@ -153,14 +134,14 @@ class _Trace:
                 "decimals or thousands; add a 0 to the decimals, or take the mark out"
             )
         values = parse_numbers(column, mark).values
-        self._check(name, is_valid(values))
+        self._check(name, is_valid(values), expected)
         return values
 
     def states(self, name: str) -> Floats:
         cells, codes = self.columns[name].distinct()
         states = [_STATES.get(cell.strip().casefold(), parse_number(cell)) for cell in cells]
         values = np.array(states, np.float64)[codes]
-        self._check(name, (values == 0) | (values == 1))
+        self._check(name, (values == 0) | (values == 1), "0 or 1")
         return values
 
     def numbered(self, count: int, labels: NameIndex) -> Match[str]:
@@ -208,16 +189,13 @@ class _Trace:
                     quoted(name),
                 )
 
-    def _check(self, name: str, is_valid: NDArray[np.bool_]) -> None:
-        """Raise the model's error for the first row that is not valid."""
-        if is_valid.all():
-            return
-        row = int(np.argmin(is_valid))
-        cell = self.columns[name][row].strip()
-        line = {"node": "n1", "at": "0", "up": "0", "step_s": "1", name: cell}
-        given = {key: value for key, value in line.items() if value}
-        from_mapping(given, self._model, where=self.where(row))
-        raise ConfigError(f"{self.where(row)}: '{name}' is {quoted(cell)}, expected a number")
+    def _check(self, name: str, is_valid: NDArray[np.bool_], expected: str) -> None:
+        """Raise an error for the first row that is not valid."""
+        if not is_valid.all():
+            row = int(np.argmin(is_valid))
+            cell = self.columns[name][row].strip()
+            what = quoted(cell) if cell else "missing"
+            raise ConfigError(f"{self.where(row)}: '{name}' is {what}, expected {expected}")
 
 
 def _read_grid(path: str, names: tuple[str, ...]) -> Grid:

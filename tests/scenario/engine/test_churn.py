@@ -153,10 +153,10 @@ def test_a_churn_trace_is_followed_within_its_time_window(tmp_path: Path) -> Non
         ("node,at\n1,2\n", "line 2: 'up' is missing"),
         ("node,at,up\nn9,1,0\n", r"line 2: node 'n9' is not within n1 \.\. n3"),
         ("node,at,up\nbob,1,0\n", "line 2: node 'bob' names no node"),
-        ("node,at,up\n1,1,0\n\n1,soon,1\n", "line 4: 'at' is 'soon': Input should be a valid num"),
-        ("node,at,up\n1,-1,0\n", "line 2: 'at' is '-1': Input should be greater than or equal to"),
-        ("node,at,up\n1,nan,0\n", "line 2: 'at' is 'nan': Input should be a finite number"),
-        ("node,at,up\n1,1,yes\n", "line 2: 'up' is 'yes': Input should be '0' or '1'"),
+        ("node,at,up\n1,1,0\n\n1,soon,1\n", "line 4: 'at' is 'soon', expected 0 or more seconds"),
+        ("node,at,up\n1,-1,0\n", "line 2: 'at' is '-1', expected 0 or more seconds"),
+        ("node,at,up\n1,nan,0\n", "line 2: 'at' is 'nan', expected 0 or more seconds"),
+        ("node,at,up\n1,1,yes\n", "line 2: 'up' is 'yes', expected 0 or 1"),
     ],
 )
 def test_an_invalid_trace_is_a_clear_error(tmp_path: Path, text: str, words: str) -> None:
@@ -226,5 +226,5 @@ def test_a_trace_of_devices_is_dealt_out_evenly_unless_it_names_them(tmp_path: P
     assert [round(10 * value) for value in sorted(found)] == [1, 1, 1, 2, 2, 2, 3, 3, 3]
     assert len({tuple(times(9, seed, **traced)) for seed in range(5)}) > 1
     path.write_text("step_s\n0\n")
-    with pytest.raises(ConfigError, match="line 2: 'step_s' is '0': Input should be greater"):
+    with pytest.raises(ConfigError, match="line 2: 'step_s' is '0', expected more than 0"):
         times(**traced)
