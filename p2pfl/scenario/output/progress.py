@@ -38,8 +38,6 @@ from p2pfl.scenario.output.wording import (
 from p2pfl.scenario.trace import NodeProgress, Progress, Trace
 from p2pfl.support.units import count_text
 
-_BARS = "▁▂▃▄▅▆▇█"
-_CURVE = 32
 _MESSAGES = 4
 _NODES_IN_LINE = 5
 _STYLES = {
@@ -80,7 +78,6 @@ class _Screen:
         self._title = title
         self._live = Live(console=console, auto_refresh=False)
         self._messages: deque[str] = deque(maxlen=_MESSAGES)
-        self._curves = Curves()
         self._last: Progress | None = None
         self._next_at = 0.0
         self._live.start()
@@ -90,7 +87,6 @@ class _Screen:
         self._last = progress
         if progress.message:
             self._messages.append(message_line(progress))
-        self._curves.take(progress)
         began = time.monotonic()
         if began >= self._next_at:
             self._draw(progress)
@@ -104,7 +100,7 @@ class _Screen:
         self._live.stop()
 
     def _draw(self, progress: Progress) -> None:
-        drawn = screen(self._title, progress, self._curves, self._messages)
+        drawn = screen(self._title, progress, self._messages)
         # a terminal shows "^C" where the cursor is; on a new line it would shift what we draw over
         width = self._live.console.width - len("^C")
         self._live.update(Constrain(drawn, width), refresh=True)
@@ -147,27 +143,6 @@ class _Lines:
 # --- rendering ------------------------------------------------------------------------------------
 
 
-class Curves:
-    """Accuracy sparklines of the mean and of each listed node."""
-
-    def __init__(self) -> None:
-        self._known: dict[str, list[float | None]] = {}
-
-    def take(self, progress: Progress) -> None:
-        """Record the current accuracies."""
-        index = min(int(progress.done * _CURVE), _CURVE - 1)
-        known = {"": progress.mean} | {node.name: node.accuracy for node in progress.nodes}
-        for name, accuracy in known.items():
-            if accuracy is not None:
-                self._known.setdefault(name, [None] * _CURVE)[index] = accuracy
-
-    def of(self, name: str = "") -> str:
-        """The curve of a node, or of the mean; a part without a value is blank."""
-        top = len(_BARS) - 1
-        values = self._known.get(name, [])
-        return "".join(" " if v is None else _BARS[round(v * top)] for v in values).rstrip()
-
-
 def page_line(page: str) -> str:
     """Format the address of the dashboard."""
     return f"watch it: {page} (every node's page shows the whole swarm)"
@@ -191,9 +166,7 @@ def status_line(progress: Progress) -> str:
     )
 
 
-def screen(
-    title: str, progress: Progress, curves: Curves, messages: Iterable[str]
-) -> RenderableType:
+def screen(title: str, progress: Progress, messages: Iterable[str]) -> RenderableType:
     """Render the progress for a terminal."""
     bar = Table.grid(Column(ratio=1), Column(no_wrap=True), padding=(0, 2), expand=True)
     bar.add_row(
@@ -210,7 +183,6 @@ def screen(
             (number(progress.mean), "bold green"),
             "  worst tenth ",
             (number(progress.worst_tenth), "bold"),
-            ("  " + curves.of(), "green"),
         ),
         _row(
             (f"{progress.up:,}", "bold"),
@@ -221,7 +193,7 @@ def screen(
         ),
     ]
     if progress.nodes:
-        parts.append(_nodes(progress.nodes, curves))
+        parts.append(_nodes(progress.nodes))
     parts += [_row((text, "yellow")) for text in messages]
     return Padding(Group(*parts), (0, 1))
 
@@ -240,20 +212,18 @@ def _table(*columns: Column) -> Table:
     )
 
 
-def _nodes(nodes: Iterable[NodeProgress], curves: Curves) -> Table:
+def _nodes(nodes: Iterable[NodeProgress]) -> Table:
     """A row for each node."""
     table = _table(
         Column("node"),
         Column("state", min_width=8),
         Column("accuracy", justify="right"),
-        Column("", min_width=_CURVE),
         Column("age", justify="right", min_width=7),
     )
     for one in nodes:
         state = Text(one.state, _STYLES.get(one.state, "yellow"))
         age = "-" if one.age is None else f"{one.age:,}"
-        curve = Text(curves.of(one.name), "green")
-        table.add_row(Text(one.label or one.name), state, number(one.accuracy), curve, age)
+        table.add_row(Text(one.label or one.name), state, number(one.accuracy), age)
     return table
 
 

@@ -14,7 +14,6 @@ from rich.console import Console
 
 from p2pfl.scenario.output import progress as shown
 from p2pfl.scenario.output.progress import (
-    Curves,
     print_result,
     progress_display,
     screen,
@@ -141,21 +140,16 @@ def test_the_status_line_shows_figures_and_a_dash_for_unknown_ones() -> None:
 @pytest.mark.parametrize("width", [40, 60, 80, 200])
 def test_the_screen_fits(width: int) -> None:
     on = console(width=width)
-    curves = Curves()
-    for i in range(20):
-        curves.take(replace(HALF, done=i / 32, mean=i / 32))
     messages = ["t= 12.0 s  " + "partition of very many nodes " * 9] * 4
-    on.print(screen("made-up " * 20, HALF, curves, messages))
+    on.print(screen("made-up " * 20, HALF, messages))
     lines = written(on).splitlines()
     assert len(lines) == 8
     assert max(map(len, lines)) <= width
 
 
-def test_few_nodes_have_a_row_each_with_a_curve_and_the_page_is_shown() -> None:
-    on, curves, page = console(), Curves(), "http://127.0.0.1:40000/"
-    for i in range(32):
-        curves.take(replace(HALF, done=i / 32, nodes=NODES))
-    on.print(screen("made-up", replace(HALF, nodes=NODES, page=page), curves, []))
+def test_few_nodes_have_a_row_each_and_the_page_is_shown() -> None:
+    on, page = console(), "http://127.0.0.1:40000/"
+    on.print(screen("made-up", replace(HALF, nodes=NODES, page=page), []))
     text = written(on)
     assert page in text
     (first,), (second,) = (
@@ -163,7 +157,6 @@ def test_few_nodes_have_a_row_each_with_a_curve_and_the_page_is_shown() -> None:
     )
     assert "training" in first
     assert "0.950" in first
-    assert "▇" * 32 in first or "█" * 32 in first
     assert "1,200" in first
     assert "killed" in second
 
