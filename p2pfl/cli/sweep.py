@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
-import p2pfl
 from p2pfl.cli.completion import scenarios
 from p2pfl.cli.options import (
     INTERRUPTED,
@@ -143,7 +142,6 @@ def sweep(
             for why, count in Counter(stale.values()).items():
                 runs = count_text(count, "finished run")
                 _print(console, f"{printable(why)}: computing {runs} again, which --reuse avoids")
-            _print_other_versions(console, done)
             try:
                 _run(console, plan, path, done, failed, jobs, address)
             except KeyboardInterrupt:
@@ -198,7 +196,13 @@ def _run(
     address: str | None,
 ) -> None:
     """Execute the missing runs, print each outcome, and add it to `done` or `failed`."""
-    from rich.progress import BarColumn, Progress, TextColumn, TimeElapsedColumn
+    from rich.progress import (
+        BarColumn,
+        Progress,
+        TextColumn,
+        TimeElapsedColumn,
+        TimeRemainingColumn,
+    )
 
     from p2pfl.scenario.sweep.sweep import execute_runs
     from p2pfl.scenario.sweep.workers import workers
@@ -211,7 +215,7 @@ def _run(
         TextColumn("{task.fields[lost]}", style="red"),
         BarColumn(bar_width=None, complete_style="cyan", finished_style="green"),
         TimeElapsedColumn(),
-        TextColumn("{task.fields[rest]}", style="dim"),
+        TimeRemainingColumn(),
         console=console,
         expand=True,
         disable=not console.is_terminal,
@@ -222,7 +226,7 @@ def _run(
         signals.defer()
         if not console.is_terminal:
             _print(console, f"{len(left)} runs, {min(ready.jobs, len(left))} at a time")
-        task = bar.add_task("", total=total, completed=len(done), lost="", rest="")
+        task = bar.add_task("", total=total, completed=len(done), lost="")
         for run, summary, reason in execute_runs(list(left.values()), ready, path, signals.check):
             del left[run.id]
             if summary is None:
@@ -232,11 +236,9 @@ def _run(
                 how = f"{'held' if summary['ok'] else 'MISSED'}, {summary['wall_s']:.1f} s"
             ended, lost = total - len(left), f"{len(failed)} failed" if failed else ""
             bar.update(task, completed=ended, lost=lost)
-            rest = _remaining_text(bar.tasks[task].time_remaining)
-            bar.update(task, rest=rest)
             if summary is None or not console.is_terminal:
                 index = f"{ended:{len(str(total))}d}/{total}"
-                _print(console, f"{index}  {run}: {how}{rest and f'; {rest}'}")
+                _print(console, f"{index}  {run}: {how}")
 
 
 # --- output ---------------------------------------------------------------------------------------
@@ -244,12 +246,6 @@ def _run(
 
 def _print(console: Console, text: str) -> None:
     console.print(text, markup=False, soft_wrap=True)
-
-
-def _remaining_text(seconds: float | None) -> str:
-    if not seconds:
-        return ""
-    return f"about {seconds:.0f} s left" if seconds < 90 else f"about {seconds / 60:,.0f} min left"
 
 
 def _print_plan(console: Console, plan: Sweep, path: Path, done: int) -> None:
@@ -260,19 +256,6 @@ def _print_plan(console: Console, plan: Sweep, path: Path, done: int) -> None:
     cells, seeds = count_text(len(plan.cells), "cell"), count_text(len(plan.seeds), "seed")
     before = f", {done} of them done before: they are kept" if done else ""
     _print(console, f"{cells} × {seeds} = {count_text(len(plan.runs), 'run')}{before}, in {path}")
-
-
-def _print_other_versions(console: Console, done: Mapping[str, Summary]) -> None:
-    from p2pfl.scenario.sweep.sweep import version_of
-
-    versions = Counter(map(version_of, done.values()))
-    for version, count in sorted(versions.items()):
-        if version != p2pfl.__version__:
-            _print(
-                console,
-                f"p2pfl {printable(version)} computed {count} of them, and this is "
-                f"{p2pfl.__version__}; a new --out computes all anew",
-            )
 
 
 def _print_result(

@@ -199,10 +199,11 @@ def without_picture(monkeypatch):
 @pytest.mark.usefixtures("without_picture")
 def test_a_sweep_computes_no_finished_run_again(release, monkeypatch):
     monkeypatch.setattr(p2pfl, "__version__", "9.0.0")
+    monkeypatch.setattr("p2pfl.scenario.sweep.sweep_table.__version__", "9.0.0")
     summaries = {path: path.read_bytes() for path in Path("sweep").rglob("summary.json")}
     printed = output(*SWEEP, "--out", "sweep")
     assert "4 of them done before" in printed
-    assert f"p2pfl {release}.0 computed 4 of them, and this is 9.0.0" in printed
+    assert f"runs of p2pfl {release}.0 follow that release's rules" in printed
     assert summaries == {path: path.read_bytes() for path in Path("sweep").rglob("summary.json")}
 
 
