@@ -63,45 +63,9 @@ def scenarios(ctx: click.Context, param: click.Parameter, incomplete: str) -> li
     return _or_file(files_by_name("scenarios", ".toml"), incomplete)
 
 
-def rules(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """Complete a topology rule, a named topology or a file."""
-    from p2pfl.core.topology import RULES
-    from p2pfl.support.toml import TOPOLOGY_ENDINGS, files_by_name
-
-    files = {
-        name: path.name for name, path in files_by_name("topologies", *TOPOLOGY_ENDINGS).items()
-    }
-    # a rule's name wins over a file's
-    known = files | {name: kind.about for name, kind in RULES.items()}
-    found = [CompletionItem(name, help=about) for name, about in sorted(known.items())]
-    return _matching(found, incomplete) or [CompletionItem(incomplete, type="file")]
-
-
 def swarms(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
     """Complete a swarm for which this user has a state directory."""
     return _items(_folders(_state_root()), incomplete)
-
-
-def node_names(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """Complete the name of one of this user's nodes, within `--swarm` if given."""
-    swarm = ctx.params.get("swarm")
-    searched = [swarm] if swarm else _folders(_state_root())
-    return _items(
-        (name for each in searched for name in _folders(_state_root() / each)), incomplete
-    )
-
-
-def partitions(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """Complete a data partition rule."""
-    known = ("iid", "dirichlet:0.1", "classes:2", "quantity:0.5", "shift:0.5", "drawn:0.1")
-    return _items(known, incomplete)
-
-
-def codecs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-    """Complete a codec name."""
-    from p2pfl.core.codecs import CODECS
-
-    return _items(["auto", *CODECS, "near"], incomplete)
 
 
 def state_dirs(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
@@ -132,11 +96,7 @@ def _folders(folder: Path) -> list[str]:
 
 
 def _items(values: Iterable[str], incomplete: str) -> list[CompletionItem]:
-    return _matching([CompletionItem(one) for one in sorted(set(values))], incomplete)
-
-
-def _matching(items: list[CompletionItem], incomplete: str) -> list[CompletionItem]:
-    return [item for item in items if item.value.startswith(incomplete)]
+    return [CompletionItem(one) for one in sorted(set(values)) if one.startswith(incomplete)]
 
 
 def _or_file(values: Iterable[str], incomplete: str) -> list[CompletionItem]:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.completion import partitions, state_dirs, tasks
+from p2pfl.cli.completion import state_dirs, tasks
 from p2pfl.cli.options import UserPath, allow_code, json_option, layout_of, read_config
 from p2pfl.cli.output import echo, progress_note, table_lines
 from p2pfl.errors import ConfigError, TaskError
@@ -77,7 +77,6 @@ Files in FOLDER:
 @click.option(
     "--partition",
     metavar="RULE",
-    shell_complete=partitions,
     help="How their data were split: iid, dirichlet:ALPHA, classes:K. Default: what --config "
     "says, or iid.",
 )

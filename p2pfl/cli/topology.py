@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2pfl.cli.completion import rules
 from p2pfl.cli.new_files import check_new, overwrite_option
 from p2pfl.cli.options import UserPath, json_option
 from p2pfl.cli.output import echo, make_console, progress_note
@@ -58,7 +57,7 @@ Examples:
   p2pfl topology show ring --nodes 32 --json --no-picture | jq .spectral_gap
 """
 )
-@click.argument("rule_or_file", metavar="RULE_OR_FILE", shell_complete=rules)
+@click.argument("rule_or_file", metavar="RULE_OR_FILE")
 @click.option(
     "--nodes",
     type=click.IntRange(min=1),

@@ -20,7 +20,7 @@ from typing import Any
 import click
 
 from p2pfl.cli.access import KEY_HELP
-from p2pfl.cli.completion import node_names, state_dirs, swarms
+from p2pfl.cli.completion import state_dirs, swarms
 from p2pfl.cli.new_files import overwrite_option, write_new
 from p2pfl.cli.options import (
     FloatRange,
@@ -69,7 +69,6 @@ _node_options = combine(
         "--name",
         metavar="TEXT",
         type=nfc,
-        shell_complete=node_names,
         help="The node's name. Default: this device's host name.",
     ),
     click.option(

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from p2pfl.cli import main
-from p2pfl.core.topology import RULES
 from p2pfl.learning.task import BUILT_IN
 from tests.cli.commands import output
 from tests.platforms import needs_posix
@@ -23,14 +22,11 @@ type Complete = Callable[[str], list[str]]
 
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A device on which two nodes ran, in a folder with a scenario and a topology."""
+    """A device on which two nodes ran, in a folder with a scenario."""
     for node in ("kitchen/laptop", "kitchen/phone", "lab/pi"):
         (tmp_path / "state/p2pfl" / node).mkdir(parents=True)
     (tmp_path / "scenarios").mkdir()
     (tmp_path / "scenarios/hello.toml").touch()
-    (tmp_path / "topologies").mkdir()
-    (tmp_path / "topologies/ribbon.graphml").touch()
-    (tmp_path / "topologies/ring.toml").touch()
     (tmp_path / "mine.py").touch()
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.chdir(tmp_path)
@@ -65,17 +61,11 @@ CASES = {
     "p2pfl node brea": plain("breast-cancer"),
     "p2pfl node mi": ["file,mi"],
     "p2pfl node digits --swarm ": plain("kitchen", "lab"),
-    "p2pfl node digits --topology ri": plain("ribbon", "ring"),
-    "p2pfl node digits --codec fl": plain("float16", "float32"),
-    "p2pfl node digits --partition i": plain("iid"),
     "p2pfl peers --swarm k": plain("kitchen"),
     "p2pfl doctor --task mn": plain("mnist5k", "mnist5k-linear"),
-    "p2pfl id --swarm kitchen --name ": plain("laptop", "phone"),
     "p2pfl run hel": plain("hello", "hello-8"),
     "p2pfl run scenarios/": ["file,scenarios/"],
     "p2pfl sweep he": plain("hello", "hello-8"),
-    "p2pfl topology show small": plain("small-world"),
-    "p2pfl topology show ./": ["file,./"],
     "p2pfl demo --task x": ["file,x"],
     "p2pfl record --task brea": plain("breast-cancer"),
     "p2pfl export run": ["dir,run"],
@@ -88,11 +78,8 @@ def test_a_partial_command_line_is_completed(line: str, proposed: Complete) -> N
     assert proposed(line) == CASES[line]
 
 
-def test_all_tasks_rules_and_state_directories_are_proposed(home: Path, proposed: Complete) -> None:
+def test_all_tasks_and_state_directories_are_proposed(home: Path, proposed: Complete) -> None:
     assert proposed("p2pfl node ") == plain(*sorted(BUILT_IN))
-    assert proposed("p2pfl topology show ") == plain(
-        *sorted({*RULES, "ribbon", "petersen", "two-islands"})
-    )
     states = home / "state/p2pfl"
     nodes = ("kitchen/laptop", "kitchen/phone", "lab/pi")
     assert proposed("p2pfl export ") == plain(*(str(states / node) for node in nodes))
@@ -138,7 +125,7 @@ def in_shell(*command: str) -> subprocess.CompletedProcess[str]:
 
 
 REAL_LINES = [
-    ("p2pfl topology show sma", ["small-world"]),
+    ("p2pfl node brea", ["breast-cancer"]),
     ("p2pfl run hel", ["hello", "hello-8"]),
     ("p2pfl sw", ["sweep"]),
 ]
