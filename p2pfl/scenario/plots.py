@@ -18,7 +18,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.font_manager import FontProperties, findfont, get_font
 from matplotlib.ticker import LogLocator, NullFormatter, StrMethodFormatter
-from numpy.typing import NDArray
 
 from p2pfl.core.topology import Rule
 from p2pfl.core.topology_analysis import Shape, adjacency
@@ -29,15 +28,15 @@ from p2pfl.scenario.output.wording import title as figure_title
 from p2pfl.scenario.trace import Floats, Trace
 from p2pfl.support.units import count_text
 
-BLUE, ORANGE, RED = "#33669c", "#b8560f", "#cc3311"
+BLUE, ORANGE = "#33669c", "#b8560f"
 _INK, _FAINT, _SHADE = "#1b1f24", "#6a737d", "#b8860b"
 _SCORES = 6
 _LINES = 100
 """Up to this many nodes get a line each; more are drawn as a band from 5 % to 95 %."""
 _MARKS, _ROWS, _CHARACTER = 200, 3, 0.0068
 """Maximum marks and rows of labels; a character's width as a share of the axes' width."""
-_LINKS, _NAMES, _RED_LINKS = 12_000, 40, 64
-"""Maximum links, node labels and highlighted links in a topology plot."""
+_LINKS, _NAMES = 12_000, 40
+"""Maximum links and node labels in a topology plot."""
 _SPRINGS = 499
 """Maximum nodes for the spring layout; above it networkx needs scipy."""
 _BENT = {"arrows": True, "arrowstyle": "-", "connectionstyle": "arc3,rad=0.15"}
@@ -229,25 +228,20 @@ def plot_topology(
     axes.set_aspect("equal", anchor="NW")
     axes.axis("off")
     links = np.array(sorted(graph.edges), int).reshape(-1, 2)
-    red, note = _links_of_one(topology, graph)
+    note = f"; each node picks {topology.draws} of its links a cycle" if topology.draws else ""
     if len(links) > _LINKS:
         note += f"; {_LINKS:,} of {len(links):,} links are drawn"
         links = np.random.default_rng(0).choice(links, _LINKS, replace=False)
     shade = min(max(3 * len(graph) / max(len(links), 1), 0.05), 0.8)
-    styles: tuple[dict[str, Any], ...] = (
-        {"edge_color": _FAINT, "alpha": shade, "ax": axes},
-        {"edge_color": RED, "width": 1.5, "ax": axes},
-    )
-    for some, style in zip((links, red), styles, strict=True):
-        # bend the wrap-around links of a torus, so that they do not hide the others
-        length = np.hypot(*(positions[some[:, 0]] - positions[some[:, 1]]).T)
-        is_bent = (length > 1) & (topology.name == "torus")
-        nx.draw_networkx_edges(graph, positions, some[~is_bent], **style)
-        if is_bent.any():
-            nx.draw_networkx_edges(graph, positions, some[is_bent], **style, **_BENT)
+    style: dict[str, Any] = {"edge_color": _FAINT, "alpha": shade, "ax": axes}
+    # bend the wrap-around links of a torus, so that they do not hide the others
+    length = np.hypot(*(positions[links[:, 0]] - positions[links[:, 1]]).T)
+    is_bent = (length > 1) & (topology.name == "torus")
+    nx.draw_networkx_edges(graph, positions, links[~is_bent], **style)
+    if is_bent.any():
+        nx.draw_networkx_edges(graph, positions, links[is_bent], **style, **_BENT)
     dot = _dot_points(positions)
-    colours = [RED if len(red) and node == 0 else BLUE for node in graph]
-    nx.draw_networkx_nodes(graph, positions, node_size=dot**2, node_color=colours, ax=axes)
+    nx.draw_networkx_nodes(graph, positions, node_size=dot**2, node_color=BLUE, ax=axes)
     if len(graph) <= _NAMES:
         names = members if topology.links else [str(node) for node in graph]
         above = positions + np.array([0, np.ptp(positions, axis=0).max() * dot / 900])
@@ -271,17 +265,6 @@ def _metrics_text(measured: Shape) -> str:
         f"degree {low if low == high else f'{low}-{high}'}, diameter {measured.diameter:g}, "
         f"spectral gap {measured.gap:.3g}"
     )
-
-
-def _links_of_one(topology: Rule, graph: nx.Graph) -> tuple[NDArray[np.int64], str]:
-    """Return the links of the first node (one draw, for random rules) and their caption."""
-    others, note = np.array(sorted(graph[0]), int), "red: the links of one node"
-    if topology.draws is not None:
-        others = np.random.default_rng(0).permutation(others)[: topology.draws]
-        note = f"red: the peers one node picks in one cycle, {len(others)} of {len(graph) - 1}"
-    if topology.name in ("star", "edges") or len(graph) <= 3 or len(others) > _RED_LINKS:
-        others, note = others[:0], ""
-    return np.stack([np.zeros_like(others), others], axis=1), note
 
 
 def _dot_points(positions: Floats) -> float:
