@@ -4,7 +4,7 @@ The node never imports `p2pfl.products`, not even for types. It tells from an op
 mark or test below, that a product is needed, and only then reads its entry from this module.
 
 `build`, `cli`, `report` and `scenario` state the types of their entries in a protocol `_Products`.
-The other entries are typed here. `products/conformance.py` has mypy check all of them.
+The other entries are typed here. `tests/products/conformance.py` has mypy check all of them.
 """
 
 import os
