@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -174,7 +173,6 @@ class Embedder:
                     try:
                         if file is not None:
                             rows.look_up(row, _digest(file, cache))
-                            self._take_over(file, row, rows)
                     except BrokenImageError as error:
                         rows.broken[row] = str(error)
                     cache.save_if_due()
@@ -215,13 +213,6 @@ class Embedder:
         except BrokenImageError as error:
             rows.broken[row] = str(error)
             return None
-
-    def _take_over(self, file: Path | bytes, row: int, rows: _Rows) -> None:
-        """Keep the embedding that release 0.4 has cached, if that saw the same pixels."""
-        if row in rows.waiting and (entry := rows.former_entry(row)):
-            with suppress(BrokenImageError):  # it is named when it is to be embedded
-                if not self._has_changed(_content(file, rows.waiting[row])):
-                    rows.take_over(row, entry)
 
     def _has_changed(self, data: bytes) -> bool:
         """Whether a file is now decoded to other pixels than by release 0.4; no JPEG is."""
@@ -300,16 +291,10 @@ class _Rows:
             self.waiting[row] = content
 
     def add(self, row: int, entry: Entry) -> None:
-        self.take_over(row, entry)
-        self._fresh += 1
-
-    def former_entry(self, row: int) -> Entry | None:
-        return self._cache.entry(self._backbone, self.waiting[row])
-
-    def take_over(self, row: int, entry: Entry) -> None:
         content = self.waiting.pop(row)
         self._cache.add(self._backbone, content + self.suffix, entry)
         self._fill(row, content, entry)
+        self._fresh += 1
 
     def result(self) -> Embedded:
         for row, first in self._repeats.items():

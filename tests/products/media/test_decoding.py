@@ -241,12 +241,12 @@ def test_a_sigmoid_window_and_an_inverse_presentation_are_applied():
     assert error(dicom(4095 - DEEP, PresentationLUTShape="INVERSE"), GREY) < 1
 
 
-def test_a_cache_of_release_0_4_is_kept_but_for_the_files_that_it_showed_wrongly(tmp_path):
+def test_a_cache_keeps_what_release_0_4_saw_apart_from_what_is_shown_now(tmp_path):
     files = [saved(PHOTO), saved(PHOTO, "JPEG"), dicom(DEEP), tiff(COLOUR.astype(np.uint16) * 16)]
     embedder = StandIn().embedder(cache=tmp_path)
     old = embedder.images(files, is_as_0_4=True)
     new = embedder.images(files)
-    assert (old.outdated, new.fresh, embedder.images(files).fresh) == (1, 1, 0)
+    assert (old.outdated, new.fresh, embedder.images(files).fresh) == (1, 4, 0)
     np.testing.assert_allclose(new.vectors, old.vectors[[0, 1, 2, 0]], atol=1e-6)
     assert (new.digests == old.digests).all()
     assert (embedder.images(files, is_as_0_4=True).vectors == old.vectors).all()
