@@ -10,8 +10,7 @@ from collections.abc import Iterable, Iterator
 from importlib.util import find_spec
 from pathlib import Path
 
-from p2pfl.errors import ConfigError, TaskError
-from p2pfl.learning.datasets import load_npz
+from p2pfl.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
@@ -52,22 +51,6 @@ def foreseen_faults(code: str, data_name: str | None, data: Path | None) -> Iter
         yield f"{data.name} is empty."
     elif (ending := Path(data_name or "").suffix.lower()) not in ("", data.suffix.lower()):
         yield f"The program expects a {ending} file, but you gave {data.name}."
-    elif data.suffix.lower() == ".npz":
-        yield from _npz_faults(program, data)
-
-
-def _npz_faults(program: ast.Module, data: Path) -> Iterator[str]:
-    """Read the file as the program's calls of `load_npz` do, if they spell their arrays out."""
-    for call in ast.walk(program):
-        if isinstance(call, ast.Call) and ast.unparse(call.func).split(".")[-1] == "load_npz":
-            given = dict(zip("xy", call.args[1:], strict=False))
-            given |= {one.arg: one.value for one in call.keywords if one.arg in ("x", "y")}
-            names = {key: one.value for key, one in given.items() if isinstance(one, ast.Constant)}
-            if names.keys() == given.keys():
-                try:
-                    load_npz(data, str(names.get("x", "x")), str(names.get("y", "y")))
-                except TaskError as error:
-                    yield f"Line {call.lineno} of the program would fail on {error}."
 
 
 def _imported(nodes: Iterable[ast.AST]) -> set[str]:

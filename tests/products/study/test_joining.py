@@ -1,6 +1,5 @@
 """What a site may set, whether its data fit, and that nothing happens before it approves."""
 
-import re
 import select
 import socket
 from contextlib import suppress
@@ -568,26 +567,6 @@ def test_what_would_stop_a_task_is_shown_without_running_it(tmp_path):
         "The program imports absent, which is not installed here. "
         "The program expects a .npz file, but you gave north.csv."
     )
-    assert not Path("ran").exists()
-
-
-@pytest.mark.parametrize(
-    ("arrays", "expected"),
-    [
-        ({}, "^$"),
-        ({"y": np.arange(3)}, "Line 5 of the program would fail"),
-        ({"x": np.full((4, 2), np.nan)}, "Line 5 of the program would fail"),
-        ({"held": None}, "^Line 8 .* has no array 'held', it has x, y"),
-    ],
-)
-def test_arrays_that_a_task_could_not_load_are_named_before_it_runs(tmp_path, arrays, expected):
-    arrays = {"x": np.zeros((4, 2)), "y": np.arange(4), "held": np.ones((4, 2))} | arrays
-    np.savez("ours.npz", **{name: one for name, one in arrays.items() if one is not None})
-    code = f"{TASK}load_npz('d.npz', x='held')\nload_npz('d.npz', Path('ran').touch())\n"
-    site = check(
-        invitation_to(**task_keys(code, data="d.npz")), Path("ours.npz"), {"name": "north"}
-    )
-    assert re.search(expected, said(site, "Warnings"))
     assert not Path("ran").exists()
 
 
