@@ -50,6 +50,7 @@ class Role:
 
     keeps_models = True
     accepted: tuple[str, ...] = ()
+    sums: Sums | None = None
 
     def __init__(
         self,
@@ -69,11 +70,6 @@ class Role:
     def has_fixed_model(self) -> bool:
         """Whether the model is known at the start, so that another one must be a mistake."""
         return self.keeps_models and self.follower is None
-
-    @property
-    def sums(self) -> Sums | None:
-        """The secure sums in which the device takes part, once it is open."""
-        return None
 
     def roster_view(self) -> Mapping[str, Any] | None:
         """Return what the dashboard shows of the roster's questions."""

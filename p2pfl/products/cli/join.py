@@ -6,6 +6,7 @@ import shutil
 import sys
 import textwrap
 from collections.abc import Iterator
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -134,7 +135,7 @@ def join(
         run_unattended()
     checked = check(invited, data, _own_settings(config_file, settings, options))
     if only_check:
-        echo(json_text(checked.screen.as_json()) if as_json else _screen_text(checked.screen))
+        echo(json_text(asdict(checked.screen)) if as_json else _screen_text(checked.screen))
         return
     checked.check_idle()
     _get_approval(checked, is_given=(approve or "").startswith(checked.code), quiet=quiet)

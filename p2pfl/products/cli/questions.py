@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import sys
-import textwrap
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +13,7 @@ from p2pfl.cli.models import state_dir_argument
 from p2pfl.cli.options import json_option
 from p2pfl.cli.output import echo
 from p2pfl.errors import SumError
+from p2pfl.products.cli.wrapping import wrap
 from p2pfl.support.text import json_text
 from p2pfl.support.units import and_list
 
@@ -23,7 +21,6 @@ if TYPE_CHECKING:
     from p2pfl.products.roster.questions_folder import QuestionsFolder
 
 _ENDED_SHOWN = 20
-_WIDTH_MAX = 100
 _MODEL = "model"
 """The weights in a result, for which there is `p2pfl train`."""
 _INDENT = " " * 5
@@ -111,7 +108,7 @@ def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
     listing = _listing(folder)
     entries = listing["questions"]
     ended = [entry for entry in entries if entry["state"] in ("result", "ended")]
-    yield from _wrapped(f"Secure sums {' '.join(listing['limits'])}")
+    yield from wrap(f"Secure sums {' '.join(listing['limits'])}")
     yield ""
     if len(ended) > _ENDED_SHOWN:
         yield f"{len(ended) - _ENDED_SHOWN:,} earlier questions have ended; --json lists all"
@@ -121,9 +118,9 @@ def _lines(folder: QuestionsFolder, command: str) -> Iterator[str]:
     if not entries:
         yield "No question has been asked yet."
     for note in listing["notes"]:
-        yield from _wrapped(f"warning: {note}")
+        yield from wrap(f"warning: {note}")
     if listing["unheard"]:
-        yield from _wrapped(
+        yield from wrap(
             f"Nothing has come from {and_list(listing['unheard'])} in the last day: is the node "
             "there running in this swarm, and is its id in the roster right?"
         )
@@ -137,24 +134,15 @@ def _entry_lines(entry: dict[str, Any], command: str) -> Iterator[str]:
     number = entry["number"]
     is_call = entry["program"] == PROGRAM
     when = time.strftime("%Y-%m-%d %H:%M", time.localtime(entry["asked_at"]))
-    yield from _wrapped(entry["title"], f"{number:>3}  ", _INDENT)
+    yield from wrap(entry["title"], f"{number:>3}  ", _INDENT)
     details = [f"Asked by {entry['asker']}, here since {when}. It {entry['standing']}."]
     if entry["state"] in ("approved", "unapproved"):
         details += [*entry["description"], *(f"WARNING: {text}." for text in entry["warnings"])]
     for text in details:
-        yield from _wrapped(text, _INDENT, _INDENT)
+        yield from wrap(text, _INDENT, _INDENT)
     if entry["state"] == "result" and not is_call:
         yield f"{_INDENT}{command} --show {number}"
     elif entry["state"] == "unapproved" and not is_call:
         accept = " --accept-warning" if entry["warnings"] else ""
         yield f"{_INDENT}{command} --approve {number}{accept}   (or --decline {number})"
     yield ""
-
-
-def _wrapped(text: str, first: str = "", later: str = "") -> list[str]:
-    if not sys.stdout.isatty():
-        return [first + text]
-    width = min(shutil.get_terminal_size().columns, _WIDTH_MAX)
-    return textwrap.wrap(
-        text, width, initial_indent=first, subsequent_indent=later, break_on_hyphens=False
-    )

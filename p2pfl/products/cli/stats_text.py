@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
-import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 
 from p2pfl.cli.output import table_lines
+from p2pfl.products.cli.wrapping import wrap
 from p2pfl.products.tables.analytics.columns import PERCENTILES, ColumnReport, Figures
 from p2pfl.products.tables.analytics.findings import Metrics
 from p2pfl.products.tables.analytics.report import Report, ScoreReport, SiteReport
@@ -187,10 +186,7 @@ def _table(rows: Sequence[Mapping[str, str]]) -> Iterator[str]:
 
 
 def _wrapped(text: str, indent: str = "") -> list[str]:
-    if not sys.stdout.isatty():
-        return [one_line(text)]
-    width = min(shutil.get_terminal_size().columns, 120)
-    return textwrap.wrap(one_line(text), width, subsequent_indent=indent, break_on_hyphens=False)
+    return wrap(one_line(text), later=indent, width_max=120)
 
 
 def _short(text: str) -> str:

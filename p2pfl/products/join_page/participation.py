@@ -30,7 +30,6 @@ from p2pfl.products.roster.question_list import listing
 from p2pfl.products.roster.questions_folder import Command, QuestionsFolder
 from p2pfl.products.study import check, read_invitation
 from p2pfl.products.sums.rules.wording import AGAIN
-from p2pfl.storage.identity import is_in_use
 from p2pfl.storage.state_files import local_address
 from p2pfl.support.atomic_write import write_private
 
@@ -86,11 +85,7 @@ class Participation:
     @property
     def is_running(self) -> bool:
         """Whether the site's node runs, here or elsewhere."""
-        if self.has_child:
-            return True
-        with suppress(OSError):
-            return is_in_use(self.kept.state_dir)
-        return False
+        return self.has_child or self._questions.is_served()
 
     async def serve_dashboard(self) -> None:
         """Serve it until cancelled. It shows what peers send, and so has a port of its own."""

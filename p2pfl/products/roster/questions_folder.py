@@ -116,7 +116,7 @@ class QuestionsFolder:
         self.archive = Archive(self)
         self._requests = self.path / _REQUESTS
         self._writing = threading.Lock()
-        self._is_open = False
+        self.is_open = False
 
     def open(self) -> None:
         """Let the node that has locked the state directory write, and remove what was left over.
@@ -129,17 +129,12 @@ class QuestionsFolder:
         sync_directory(self.path.parent)
         for file in (*self.path.glob(TEMPORARY), *self._requests.iterdir()):
             file.unlink(missing_ok=True)
-        self._is_open = True
-
-    @property
-    def is_open(self) -> bool:
-        """Whether the node may write."""
-        return self._is_open
+        self.is_open = True
 
     def close(self) -> None:
         """Refuse all further writes, or a worker thread could overwrite those of the next node."""
         with self._writing:
-            self._is_open = False
+            self.is_open = False
 
     def names(self) -> list[str]:
         """See `Files`."""
@@ -152,14 +147,14 @@ class QuestionsFolder:
     def write(self, name: str, data: bytes) -> None:
         """See `Files`."""
         with self._writing:
-            if not self._is_open:
+            if not self.is_open:
                 raise OSError(EBADF, "the node has stopped")
             _write(self.path / name, data)
 
     def delete(self, name: str) -> None:
         """See `Files`."""
         with self._writing:
-            if self._is_open:
+            if self.is_open:
                 (self.path / name).unlink(missing_ok=True)
 
     # --- the node's side -------------------------------------------------------------------------

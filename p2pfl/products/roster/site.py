@@ -68,7 +68,7 @@ class RosterSite(Role):
     """
 
     keeps_models = False
-    _sums: Sums
+    sums: Sums
     _folder: QuestionsFolder
     _status: Status
     _state_dir: Path
@@ -89,16 +89,6 @@ class RosterSite(Role):
             config = config.model_copy(update={"table": self.rows.options})
         recipe, label = (self.rows.recipe, self.rows.label) if self.rows else ("", "")
         super().__init__(config, _no_learner, recipe, label)
-
-    @property
-    def sums(self) -> Sums:
-        """The running questions, after `open`."""
-        return self._sums
-
-    @property
-    def limits(self) -> list[str]:
-        """Who sees what of this site, in plain words."""
-        return self._status.limits
 
     def roster_view(self) -> Mapping[str, Any]:
         """What the dashboard shows of the questions."""
@@ -121,7 +111,7 @@ class RosterSite(Role):
         self._state_dir, self._access, self._budget = path, access, budget
         self._folder = QuestionsFolder(path)
         stack.callback(self._folder.close)
-        self._sums = Sums(None, asyncio.to_thread, time.time)
+        self.sums = Sums(None, asyncio.to_thread, time.time)
         return self._guarded(partial(self._open, me))
 
     def services(self, node: Node, path: Path) -> dict[str, Job]:
@@ -143,7 +133,7 @@ class RosterSite(Role):
             "table: ": "\n".join(self.rows.describe(verbose=verbose)) if self.rows else "",
             "model: ": "",
             "data:  ": f"no model, statistic or score is sent; {self._approval_text()}",
-            "sums:  ": "\n".join(self.limits),
+            "sums:  ": "\n".join(self._status.limits),
         }
 
     def _approval_text(self) -> str:
@@ -213,7 +203,7 @@ class RosterSite(Role):
             self.rows.recognise(budget)
         has_exact_answers = budget is not None and accounts.has_exact_answers()
         respondent.end_outdated(time.time())
-        self._sums.begin(respondent)
+        self.sums.begin(respondent)
         self._save_first_status(me, has_exact_answers=has_exact_answers)
         return protected
 

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from p2pfl.config import DeviceConfig
 from p2pfl.config.sections import StopConfig
@@ -59,10 +58,6 @@ class Screen:
     contact: str
     parts: tuple[Part, ...]
     code: str
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the screen as plain values."""
-        return asdict(self)
 
 
 @dataclass(frozen=True)

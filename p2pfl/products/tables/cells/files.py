@@ -79,11 +79,6 @@ def _key(name: str) -> str:
     return nfc(name).casefold()
 
 
-def anywhere(cell: str) -> Path:
-    """For the rows of a Python program."""
-    return Path(cell)
-
-
 def inline(cell: str) -> bytes:
     """For a request; a `data:` URL is taken too."""
     text = cell.partition(",")[2] if cell.startswith("data:") else cell

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, ClassVar, Protocol
+from typing import Any, ClassVar, Protocol, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -70,15 +70,9 @@ class Column(Protocol):
 
 
 @dataclass(frozen=True, eq=False)
-class Numbers:
-    """A numeric column.
+class _Floats:
+    """A column with one float for each row, which is NaN where the value is missing."""
 
-    Attributes:
-        name: as the header spells it.
-        values: (rows,) float64, finite, or NaN where missing.
-    """
-
-    kind: ClassVar[Kind] = "number"
     name: str
     values: NDArray[np.float64]
 
@@ -87,13 +81,25 @@ class Numbers:
         """(rows,) whether a row has no value."""
         return np.isnan(self.values)
 
-    def take(self, rows: NDArray[np.intp]) -> Numbers:
+    def take(self, rows: NDArray[np.intp]) -> Self:
         """The column of these rows only."""
-        return Numbers(self.name, self.values[rows])
+        return type(self)(self.name, self.values[rows])
 
     def bits(self) -> NDArray[np.uint64]:
         """See `Column`."""
         return (self.values + 0.0).view(np.uint64)  # the sum turns -0.0 into 0.0
+
+
+@dataclass(frozen=True, eq=False)
+class Numbers(_Floats):
+    """A numeric column.
+
+    Attributes:
+        name: as the header spells it.
+        values: (rows,) float64, finite, or NaN where missing.
+    """
+
+    kind: ClassVar[Kind] = "number"
 
     def cells(self) -> list[Any]:
         """See `Column`."""
@@ -105,7 +111,7 @@ class Numbers:
 
 
 @dataclass(frozen=True, eq=False)
-class Dates:
+class Dates(_Floats):
     """A column of dates, with or without a time of day.
 
     Attributes:
@@ -114,21 +120,6 @@ class Dates:
     """
 
     kind: ClassVar[Kind] = "date"
-    name: str
-    values: NDArray[np.float64]
-
-    @property
-    def is_missing(self) -> NDArray[np.bool_]:
-        """(rows,) whether a row has no value."""
-        return np.isnan(self.values)
-
-    def take(self, rows: NDArray[np.intp]) -> Dates:
-        """The column of these rows only."""
-        return Dates(self.name, self.values[rows])
-
-    def bits(self) -> NDArray[np.uint64]:
-        """See `Column`."""
-        return Numbers(self.name, self.values).bits()
 
     def cells(self) -> list[Any]:
         """See `Column`."""

@@ -54,6 +54,8 @@ class Predictor:
         columns: the names of those that it reads.
         classes: in the order of `predict_proba`, as numbers if all are; empty for regression.
         spec: its preprocessing.
+        weights: (d,) in the layout of `Network`.
+        options: how its site has read its own table.
     """
 
     def __init__(self, spec: Spec, weights: Vector, options: ReadOptions | None = None) -> None:
@@ -62,22 +64,12 @@ class Predictor:
         self.columns = list(spec.kinds)
         self.classes = _typed(spec.classes)
         self._network = Network(spec)
-        self._weights = weights
-        self._options = options or ReadOptions()
+        self.weights = weights
+        self.options = options or ReadOptions()
 
     def __repr__(self) -> str:
         what = ", ".join(self.spec.classes) or "a number"
         return f"<Predictor of {self.label} ({what}) from {len(self.columns)} columns>"
-
-    @property
-    def weights(self) -> Vector:
-        """(d,) its weights, in the layout of `Network`."""
-        return self._weights
-
-    @property
-    def options(self) -> ReadOptions:
-        """How its site has read its own table."""
-        return self._options
 
     def predict(
         self, rows: Any, threshold: float | Mapping[Any, float] | None = None
@@ -144,7 +136,7 @@ class Predictor:
         They are NaN in the rows of `Table.unreadable`.
         """
         encoder = Encoder(self.spec, table)
-        outputs = self._network.predict(self._weights, encoder, np.arange(table.rows))
+        outputs = self._network.predict(self.weights, encoder, np.arange(table.rows))
         outputs[np.isin(table.row_numbers, list(table.unreadable))] = np.nan
         return outputs
 
@@ -155,7 +147,7 @@ class Predictor:
             ConfigError: one cannot be had.
         """
         for backbone in self.spec.backbones.values():
-            self._options.embedders.pinned(backbone).load()
+            self.options.embedders.pinned(backbone).load()
 
     def cautions(self, table: Table) -> list[str]:
         """Sentences on what in a table from `read` the model has hardly seen."""
@@ -174,7 +166,7 @@ class Predictor:
 
     def _untrained_buckets(self, key: str) -> NDArray[np.bool_]:
         """(buckets,) of a column, whether training has left each where it began."""
-        weights = self._network.layout.views(self._weights)[BUCKETS][bucket_blocks(self.spec)[key]]
+        weights = self._network.layout.views(self.weights)[BUCKETS][bucket_blocks(self.spec)[key]]
         sizes = np.abs(weights).max(axis=1)
         return np.asarray(sizes <= _UNTRAINED_SHARE * sizes.max())
 
@@ -198,7 +190,7 @@ class Predictor:
         return self.outputs(table)
 
     def _combined(self, given: ReadOptions) -> ReadOptions:
-        saved = self._options
+        saved = self.options
         sizes = {key: size for key, one in self.spec.features.items() if (size := one.typical_size)}
         return replace(
             given,

@@ -171,7 +171,7 @@ class Site:
         self._name = name
         self._is_private = is_private
         agreed = pinned or self.outline
-        self._options: ReadOptions = replace(
+        self.options: ReadOptions = replace(
             read_options(config),
             embedders=embedders or Embedders(config),
             is_private=is_private,
@@ -180,11 +180,11 @@ class Site:
             earlier_layout=earlier.layout if earlier else "",
             classes=agreed.classes if agreed else classes,
         )
-        self._watch: FileWatch | FolderWatch | None = None
+        self._watch: FileWatch | None = None
         if is_folder(source):
             self._watch = FolderWatch(Path(source))
             if config.label is None and pinned is None:
-                self._options = replace(self._options, label=CLASS)
+                self.options = replace(self.options, label=CLASS)
         elif isinstance(source, str | os.PathLike):
             self._watch = FileWatch(Path(source))
         self._changes_unread = 0
@@ -200,8 +200,8 @@ class Site:
         self.split = split.choose_split(
             table, config.group, earlier, pinned if is_private else None
         )
-        self._options = replace(
-            self._options, earlier_group=self.split.group, earlier_layout=self.split.layout
+        self.options = replace(
+            self.options, earlier_group=self.split.group, earlier_layout=self.split.layout
         )
         self._state_dir: Path | None = None
         memory = memory or RowMemory(RowHistory(share=config.holdout))
@@ -224,7 +224,7 @@ class Site:
             # they were perhaps taken for lack of others, and must stay when a column is added
             embedded = (f"{one.name}={one.kind}" for one in self.summary.columns if one.backbone)
             kinds = dict.fromkeys((*config.kind, *embedded))
-            self._options = replace(self._options, kind=tuple(kinds))
+            self.options = replace(self.options, kind=tuple(kinds))
 
     @property
     def table(self) -> Table:
@@ -240,11 +240,6 @@ class Site:
     def is_embedded(self) -> bool:
         """Whether it learns from images or texts."""
         return any(column.backbone for column in self.summary.columns)
-
-    @property
-    def options(self) -> ReadOptions:
-        """With which it reads the next time."""
-        return self._options
 
     def remember_in(self, state_dir: Path) -> None:
         """Store the memory of the rows for the next start, now and whenever they change."""
@@ -297,7 +292,7 @@ class Site:
         Raises:
             TaskError: it cannot be read as that kind.
         """
-        table = read_table(self._source, self._options, {name: kind})
+        table = read_table(self._source, self.options, {name: kind})
         return table.features[name_key(name)], table.people
 
     def adopt(self, name: str, kind: Kind) -> None:
@@ -335,7 +330,7 @@ class Site:
         table = self._with_columns(
             table, {name: kind for name, kind in adopted if (name_key(name), kind) in wanted}
         )
-        targets = _targets(table, spec)
+        targets = targets_of(table, spec)
         is_known = targets != _UNKNOWN if spec.classes else np.ones(table.rows, bool)
         if not is_known.all():
             self._report_class(table, spec, np.flatnonzero(~is_known))
@@ -402,7 +397,7 @@ class Site:
         kinds = {name: kind for name, kind in kinds.items() if name in table.left_out}
         if not kinds:
             return table
-        more = read_table(self._source, self._options, kinds)
+        more = read_table(self._source, self.options, kinds)
         if not np.array_equal(more.row_numbers, table.row_numbers):
             if not np.isin(table.row_numbers, more.row_numbers).all():
                 raise TaskError(f"{table.source} has changed while it was read")
@@ -459,7 +454,7 @@ class Site:
 
     def _read(self) -> _Read:
         spec = self.pinned or self.outline
-        table = read_table(self._source, self._options) if spec is None else self._read_as(spec)
+        table = read_table(self._source, self.options) if spec is None else self._read_as(spec)
         if self.outline is not None:
             check_classes(self.outline, table)
         if self._is_private:
@@ -468,7 +463,7 @@ class Site:
 
     def _read_as(self, spec: Spec, guessed: Table | None = None) -> Table:
         """Read the spec's columns, but for ignored ones and optional ones that are not there."""
-        options = options_under(spec, self._options, is_pinned=self.pinned is not None)
+        options = options_under(spec, self.options, is_pinned=self.pinned is not None)
         skipped = set(map(name_key, options.ignore))
         if guessed is not None:  # the spec is a peer's
             skipped |= spec.backbones.keys() - guessed.features.keys()
@@ -487,7 +482,7 @@ class Site:
 
     def _is_read_as(self, table: Table, spec: Spec) -> bool:
         is_label = table.label is not None and table.label.kind == spec.label.kind
-        if not is_label or (_negative(spec) and not self._options.negative):
+        if not is_label or (_negative(spec) and not self.options.negative):
             return False
         return all(
             table.features[key].kind == column.kind if key in table.features else column.optional
@@ -495,7 +490,7 @@ class Site:
         )
 
     def _summarize(self, table: Table) -> Summary:
-        negative = self._options.negative or (_negative(self.pinned) if self.pinned else ())
+        negative = self.options.negative or (_negative(self.pinned) if self.pinned else ())
         try:
             summary = summarize(self._with_columns(table, self.adopted), self._name, negative)
         except ValidationError as error:
@@ -575,7 +570,8 @@ def _negative(spec: Spec) -> tuple[str, ...]:
     return spec.label.negative if isinstance(spec.label, ClassLabel) else ()
 
 
-def _targets(table: Table, spec: Spec) -> Targets:
+def targets_of(table: Table, spec: Spec) -> Targets:
+    """The label as the model learns it: a scaled quantity, or the number of a class."""
     label = spec.label
     if isinstance(label, NumberLabel):
         assert isinstance(table.label, Numbers)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -25,6 +26,7 @@ from p2pfl.products.tables.columns.table import (
     level_key,
 )
 from p2pfl.products.tables.reading.text_folder import read_texts
+from p2pfl.support.atomic_write import FileWatch
 from p2pfl.support.readers.columns import RawColumn, TextColumn
 from p2pfl.support.readers.grid import Expected, Grid, name_key, quoted
 from p2pfl.support.units import list_text
@@ -170,20 +172,11 @@ def _cautions(
         yield f"{unscored} has no held-out {scan.kind}s, so the score says nothing of that class"
 
 
-class FolderWatch:
+class FolderWatch(FileWatch):
     """Detects that a file was added to a folder, changed or removed, by polling."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._seen = self._stamp()
-
-    def has_changed(self) -> bool:
-        """Whether that has happened since the last call."""
-        before, self._seen = self._seen, self._stamp()
-        return self._seen != before
-
-    def _stamp(self) -> str | None:
+    def _stamp(self) -> Any:
         try:
-            return media.folder_stamp(self._folder)
+            return media.folder_stamp(self.path)
         except ConfigError:
             return None

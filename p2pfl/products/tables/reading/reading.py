@@ -163,7 +163,7 @@ def _locator(source: Any, options: ReadOptions) -> files.Locator:
         return files.within(Path(options.image_folder).expanduser())
     if isinstance(source, str | os.PathLike):
         return files.within(Path(source).parent)
-    return files.anywhere
+    return Path  # the rows of a program may name any file
 
 
 @contextmanager

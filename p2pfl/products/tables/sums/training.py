@@ -19,11 +19,11 @@ from p2pfl.core.results.seal import model_digest
 from p2pfl.errors import SumError
 from p2pfl.product_loader import SUMS_FACT
 from p2pfl.products.sums.rules.question import SITES_MIN, Roster, Summing
-from p2pfl.products.tables.columns.table import Numbers, Table
+from p2pfl.products.tables.columns.table import Table
 from p2pfl.products.tables.model import holdout, split
 from p2pfl.products.tables.model.encoding import Encoder
 from p2pfl.products.tables.model.network import Network, Targets
-from p2pfl.products.tables.model.site import Examples, Site
+from p2pfl.products.tables.model.site import Examples, Site, targets_of
 from p2pfl.products.tables.spec.spec import NumberLabel, Spec, lowest_version
 from p2pfl.products.tables.sums.descent import Descent, descend
 from p2pfl.products.tables.sums.private_descent import Noise, descend_privately
@@ -35,7 +35,6 @@ from p2pfl.storage.provenance_text import MODEL_ID
 
 EXACT_STEPS = 100
 PRIVATE_STEPS = 30
-_TARGET_MAX = 1e6
 
 
 @dataclass(frozen=True, eq=False)
@@ -141,14 +140,10 @@ def train_privately(
 
 def _targets(table: Table, spec: Spec) -> Targets:
     """A class that the spec lacks is beyond its classes."""
-    label = spec.label
+    if isinstance(spec.label, NumberLabel):
+        return targets_of(table, spec)
     assert table.label is not None
-    if not isinstance(label, NumberLabel):
-        return label.as_column().binned(table.label).astype(np.int64)
-    assert isinstance(table.label, Numbers)
-    with np.errstate(over="ignore"):
-        scaled = (table.label.values - label.mean) / label.deviation
-    return scaled.clip(-_TARGET_MAX, _TARGET_MAX).astype(np.float32)
+    return spec.label.as_column().binned(table.label).astype(np.int64)
 
 
 def _tested(network: Network, descent: Descent, examples: Examples) -> tuple[Targets, Any]:
