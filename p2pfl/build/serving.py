@@ -107,9 +107,6 @@ class Serving:
 
     def weights(self, name: str | None, *, has_stopped: bool) -> dict[str, NDArray[Any]]:
         """See `RunningNode.weights`."""
-        # A program may publish these, and epsilon does not cover a choice by private test data.
-        if name is None and self.node.config.hides_test_results:
-            name = self.node.result(sealed=has_stopped).name
         return self.whole(self.served(has_stopped)[1] if name is None else self._find(name))
 
     def result(self, has_stopped: bool) -> Result:
