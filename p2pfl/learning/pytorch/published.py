@@ -7,8 +7,7 @@ owner may upload other weights.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +16,7 @@ from blake3 import blake3
 from torch import Tensor
 
 from p2pfl.learning.pytorch.arrays import bytes_of
+from p2pfl.learning.quiet_transformers import quiet_transformers
 
 UNAVAILABLE = (OSError, ValueError, ImportError)
 """What transformers raises if it cannot get or read a published file."""
@@ -80,7 +80,7 @@ def is_published(base: Any) -> bool:
         config = AutoConfig.from_pretrained(name, trust_remote_code=False)  # nosec B615
         if type(base).__name__ not in (config.architectures or ()):
             return False
-        with _quiet():
+        with quiet_transformers():
             published = load_published(type(base), name, base.dtype)
     except (*UNAVAILABLE, RuntimeError):
         return False
@@ -131,20 +131,3 @@ def _significant(settings: dict[str, Any]) -> dict[str, Any]:
         for key, value in settings.items()
         if not (value is None or key in _BOOKKEEPING or str(key).startswith("_"))
     }
-
-
-@contextmanager
-def _quiet() -> Iterator[None]:
-    """Hide the report and the progress of a loading that the user has not asked for."""
-    from transformers.utils import logging
-
-    reporting: Any = logging
-    level, had_bar = reporting.get_verbosity(), reporting.is_progress_bar_enabled()
-    reporting.set_verbosity_error()
-    reporting.disable_progress_bar()
-    try:
-        yield
-    finally:
-        reporting.set_verbosity(level)
-        if had_bar:
-            reporting.enable_progress_bar()

@@ -23,6 +23,7 @@ import transformers
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError, P2pflError
+from p2pfl.learning.quiet_transformers import quiet_transformers
 from p2pfl.products.media.backbones.catalog import known_by_digest
 from p2pfl.products.media.backbones.files import (
     CONFIG,
@@ -254,13 +255,8 @@ def _without_redirections(settings: dict[str, Any]) -> dict[str, Any]:
 @contextmanager
 def _loading(name: str) -> Iterator[None]:
     """Keep transformers quiet, and turn what it raises into one sentence."""
-    output = transformers.utils.logging
-    verbosity = output.get_verbosity()
-    had_bars = output.is_progress_bar_enabled()
     try:
-        with warnings.catch_warnings(action="ignore"):
-            output.set_verbosity_error()
-            output.disable_progress_bar()
+        with warnings.catch_warnings(action="ignore"), quiet_transformers():
             yield
     except P2pflError:
         raise
@@ -269,11 +265,6 @@ def _loading(name: str) -> Iterator[None]:
             f"transformers cannot run {name} ({_first_line(error)}); give an encoder that it "
             "supports without remote code"
         ) from error
-    finally:
-        output.set_verbosity(verbosity)
-        if had_bars:
-            with warnings.catch_warnings(action="ignore"):
-                output.enable_progress_bar()
 
 
 def _first_line(error: Exception) -> str:
