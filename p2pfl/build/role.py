@@ -46,6 +46,7 @@ class Role:
         follower: replaces the node when the swarm agrees on another model.
         keeps_models: whether the node saves checkpoints and keeps models.
         accepted: the losses of protection that were approved with a study; see `protect`.
+        sums: the secure sums in which the device takes part, once it is open.
     """
 
     keeps_models = True

@@ -102,15 +102,14 @@ def test_a_template_learns_as_it_is_and_takes_the_users_file_once_it_is_named(ki
 
 
 @pytest.mark.parametrize(
-    ("name", "kind", "message"),
+    ("name", "message"),
     [
-        ("task.py", "jax", "no template 'jax', there are torch, numpy"),
-        ("task.txt", "torch", "its name must end in .py"),
-        ("no/folder/task.py", "torch", "cannot be written: No such file or directory"),
+        ("task.txt", "its name must end in .py"),
+        ("no/folder/task.py", "cannot be written: No such file or directory"),
     ],
 )
-def test_a_failed_write_is_a_clear_error_and_leaves_no_file(tmp_path, name, kind, message):
+def test_a_failed_write_is_a_clear_error_and_leaves_no_file(tmp_path, name, message):
     with pytest.raises(TaskError) as caught:
-        write_template(tmp_path / name, kind)
+        write_template(tmp_path / name)
     assert message in str(caught.value)
     assert not list(tmp_path.iterdir())

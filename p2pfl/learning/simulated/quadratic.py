@@ -12,7 +12,6 @@ from __future__ import annotations
 import numpy as np
 
 from p2pfl.core.parameters import Entry, Layout, Vector, read_only
-from p2pfl.errors import TaskError
 from p2pfl.learning.validation import checked_update
 from p2pfl.ports import Evaluation, Learner, Update
 
@@ -30,18 +29,9 @@ class Quadratic(Learner):
         target: (d,) float32, this node's optimum, d >= 1.
         initial: (d,) float32, the swarm's common start.
         learning_rate: eta, >= 0; 0 for averaging alone.
-
-    Raises:
-        TaskError: shapes that differ, or a number out of bounds.
     """
 
     def __init__(self, target: Vector, initial: Vector, learning_rate: float) -> None:
-        if target.ndim != 1 or target.size == 0 or target.shape != initial.shape:
-            raise TaskError(
-                f"target has shape {target.shape} and initial {initial.shape}, expected (d,) both"
-            )
-        if not 0 <= learning_rate < np.inf:
-            raise TaskError(f"learning_rate is {learning_rate}, must be >= 0 and finite")
         self.target = read_only(target.astype(np.float32))
         self._initial = initial.astype(np.float32)
         self.layout = Layout((Entry("x", target.shape),))

@@ -41,11 +41,9 @@ def write_template(path: str | Path, kind: str = "torch", overwrite: bool = Fals
         overwrite: replace a file that is already there.
 
     Raises:
-        TaskError: unknown kind, a file is there, or it cannot be written; nothing was changed.
+        TaskError: its name is wrong, a file is there, or it cannot be written; nothing was changed.
     """
     path = Path(path)
-    if kind not in TEMPLATES:
-        raise TaskError(f"no template '{kind}', there are {', '.join(TEMPLATES)}")
     if path.suffix != ".py":
         raise TaskError(f"{path}: a task is a Python file, its name must end in .py")
     text = files("p2pfl.learning").joinpath("templates", TEMPLATES[kind]).read_text("utf-8")

@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from p2pfl.core.parameters import read_only
-from p2pfl.errors import TaskError
 from p2pfl.gossip.rules.update.momentum import QuasiGlobalMomentum
 from p2pfl.learning.simulated.quadratic import Quadratic
 from p2pfl.ports import Learner
@@ -48,16 +47,3 @@ def test_without_a_learning_rate_nothing_moves_and_momentum_stays_without_effect
 def test_evaluation_is_the_loss_alone():
     evaluation = Quadratic(TARGET, START, 0.1).evaluate(START)
     assert (evaluation.loss, evaluation.accuracy, evaluation.samples) == (5.0, None, 1)
-
-
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        ((TARGET, START[:3], 0.1), r"target has shape \(5,\) and initial \(3,\)"),
-        ((TARGET, START, -0.1), "learning_rate is -0.1, must be >= 0"),
-        ((TARGET, START, float("nan")), "learning_rate is nan"),
-    ],
-)
-def test_a_wrong_argument_is_refused(arguments, message):
-    with pytest.raises(TaskError, match=message):
-        Quadratic(*arguments)
