@@ -91,7 +91,6 @@ def predict(
     from p2pfl.products.tables.model.thresholds import (
         chosen_classes,
         parse_thresholds,
-        rare_class_note,
     )
     from p2pfl.products.tables.task.resuming import EMBEDDINGS
     from p2pfl.saved_models import read_model
@@ -118,8 +117,6 @@ def predict(
     data = predictions_csv(cells, classes, outputs, separator, chosen)
     notes = [*rows.notes, *rows.warnings, *predictor.cautions(rows)]
     known = outputs[~np.isin(rows.row_numbers, list(rows.unreadable))]
-    if classes and len(known) and not thresholds and (rare := rare_class_note(known, classes)):
-        notes.append(rare)
     if absent := _absent_classes_note(saved.about, classes):
         notes.append(absent)
     if unreadable := list(rows.unreadable.values()):

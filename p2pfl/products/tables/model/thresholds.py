@@ -13,17 +13,12 @@ from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
 from p2pfl.products.tables.columns.table import level_key
-from p2pfl.support import shell
 from p2pfl.support.units import list_text
 
 Probabilities = NDArray[np.float64]
 """(rows, classes)."""
 Thresholds = Mapping[int, float]
 """By the number of the class."""
-
-_EXPECTED_ROWS_MIN = 2
-_NAMED_SHARE_MIN = 1 / 3
-"""Of the rows that a class is expected to have; fewer get a note."""
 
 
 def parse_thresholds(given: Iterable[str], classes: Sequence[str]) -> Thresholds:
@@ -60,24 +55,6 @@ def chosen_classes(probabilities: Probabilities, thresholds: Thresholds) -> NDAr
     return np.asarray(np.where(ratios.max(axis=1) >= 1, furthest, others.argmax(axis=1)))
 
 
-def rare_class_note(probabilities: Probabilities, classes: Sequence[str]) -> str:
-    """A sentence on the class that the likeliest one hides most; empty if there is none."""
-    expected = probabilities.sum(axis=0)
-    named = np.bincount(probabilities.argmax(axis=1), minlength=len(classes))
-    is_hidden = (expected >= _EXPECTED_ROWS_MIN) & (named < _NAMED_SHARE_MIN * expected)
-    if not is_hidden.any():
-        return ""
-    rare = int(np.argmax(is_hidden * (expected - named)))
-    descending = -np.sort(-probabilities[:, rare])
-    threshold = _rounded_down(descending[np.searchsorted(descending.cumsum(), expected[rare] / 2)])
-    option = shell.quote(f"{classes[rare]}={threshold:g}")
-    return (
-        f"'{classes[rare]}' is the likeliest class in {named[rare]:,} of {len(descending):,} rows, "
-        f"though about {expected[rare]:,.0f} should have it; --threshold {option} names "
-        f"{(descending >= threshold).sum():,} rows, which should hold at least half of them"
-    )
-
-
 def _probability(text: str) -> float:
     try:
         value = float(text.replace(",", "."))
@@ -86,9 +63,3 @@ def _probability(text: str) -> float:
     if not 0 < value <= 1:
         raise ConfigError(f"the threshold is '{text}', expected a probability above 0, up to 1")
     return value
-
-
-def _rounded_down(value: float) -> float:
-    """To two significant digits."""
-    scale = 10.0 ** (1 - math.floor(math.log10(value)))
-    return math.floor(value * scale) / scale

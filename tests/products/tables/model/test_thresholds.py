@@ -1,10 +1,8 @@
-import re
-
 import numpy as np
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.products.tables.model.thresholds import chosen_classes, parse_thresholds, rare_class_note
+from p2pfl.products.tables.model.thresholds import chosen_classes, parse_thresholds
 
 THREE = np.array([[0.8, 0.15, 0.05], [0.8, 0.05, 0.15], [0.5, 0.3, 0.2], [0.02, 0.9, 0.08]])
 
@@ -38,16 +36,3 @@ def test_a_class_is_named_from_its_threshold_on_and_not_below(given, chosen):
 def test_a_threshold_that_means_nothing_is_refused(given, classes, error):
     with pytest.raises(ConfigError, match=error):
         parse_thresholds([given], classes)
-
-
-def test_the_note_on_a_rare_class_gives_a_threshold_that_finds_half_of_it():
-    rng = np.random.default_rng(0)
-    chances = 1 / (1 + np.exp(5 - 1.2 * rng.normal(size=20_000)))
-    probabilities = np.c_[chances, 1 - chances]
-    note = rare_class_note(probabilities, ("fraud", "ok"))
-    thresholds = parse_thresholds(re.findall(r"--threshold (\S+)", note), ("fraud", "ok"))
-    is_named = chosen_classes(probabilities, thresholds) == 0
-    assert f"names {is_named.sum():,} rows" in note
-    assert is_named[rng.random(len(chances)) < chances].mean() == pytest.approx(0.5, abs=0.1)
-    assert not rare_class_note(np.tile(THREE[:, :2], (50, 1)), "ab")
-    assert not rare_class_note(probabilities[:20], ("fraud", "ok"))
