@@ -29,11 +29,10 @@ from p2pfl.products.tables.analytics.contradictions import Contradictions
 from p2pfl.products.tables.analytics.drift import DriftWatch
 from p2pfl.products.tables.analytics.findings import Findings, Noised, Profile
 from p2pfl.products.tables.analytics.label_profile import label_profile
-from p2pfl.products.tables.analytics.left_out import left_out_columns
 from p2pfl.products.tables.analytics.noised import release_once
 from p2pfl.products.tables.analytics.own_findings import Saved, load_own, save_own, with_own
 from p2pfl.products.tables.analytics.report import left_out_sentences
-from p2pfl.products.tables.analytics.sites import KnownSite, SiteReader
+from p2pfl.products.tables.analytics.sites import SiteReader
 from p2pfl.products.tables.model.learner import TableLearner
 from p2pfl.products.tables.model.site import Examples
 from p2pfl.products.tables.spec.published import FINDINGS
@@ -73,7 +72,6 @@ class Analyst:
         self._compared: tuple[Examples, Predictions | None] | None = None
         self._warnings: list[str] | None = None
         self._left_out: list[str] = []
-        self._doubted: set[str] = set()
         self._examined: Summary | None = None
         self._reader = SiteReader()
         self._contradictions = Contradictions()
@@ -268,21 +266,9 @@ class Analyst:
             if is_relevant and warning.kind != "apart":  # the agreement on a spec tells that
                 self._warn(warning.kind, f"{warning.site} {warning.column}", str(warning))
         self._left_out = left_out_sentences(sites)
-        self._tell_left_out(sites, name)
         if line := differing_classes(site for site in sites if not site.apart):
             self._news["classes"] = line
         return time.thread_time() - began
-
-    def _tell_left_out(self, sites: list[KnownSite], own_name: str) -> None:
-        """Tell what other sites leave out, and when a column of a warning is used after all."""
-        columns = left_out_columns(sites)
-        for column in columns[:_WARNINGS_MAX]:
-            if column.doubters:
-                self._doubted.add(column.name)
-            elif own_name not in column.reasons:  # else the banner has named it
-                self._news[f"left out {column.name}"] = column.fact
-        for name in self._doubted - {column.name for column in columns}:
-            self._news[f"left out {name}"] = f"no site leaves '{name[:40]}' out any more"
 
     def _warn(self, kind: str, subject: str, text: str) -> None:
         if (kind, subject) in self._warned:
