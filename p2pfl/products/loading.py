@@ -53,14 +53,17 @@ def load(
     """
     if os.fspath(path).endswith(".py"):
         raise ConfigError(f"{path} has no trained weights; call p2pfl.load(MODEL, task=FILE)")
-    if task is None:
-        from p2pfl.products.tables.model import predictor
-
-        return predictor.load(
-            path, model, image_model=image_model, text_model=text_model, backbones=backbones
-        )
-    from p2pfl.prediction.task_model import TaskModel, follow_task
     from p2pfl.saved_models import read_model
+
+    if task is None:
+        from p2pfl.config import TableConfig
+        from p2pfl.products.tables.model.predictor import embedders_for, predictor_of
+
+        path = Path(path).expanduser()
+        folder = None if backbones is None else os.fspath(backbones)
+        config = TableConfig(image_model=image_model, text_model=text_model, backbones=folder)
+        return predictor_of(read_model(path, model), path, embedders_for(path, config))
+    from p2pfl.prediction.task_model import TaskModel, follow_task
 
     if image_model or text_model or backbones:
         raise ConfigError("image_model, text_model and backbones are for a table; leave them out")

@@ -119,13 +119,15 @@ class ModuleSettings:
             is_certain = is_buffer and is_table and not _is_mask(_sample(tensor))
             kind = Kind.DRAW if is_certain else Kind.CONSTANT
             title = brief(f"'{name}' {tuple(tensor.shape)}")
-            found[Setting(kind, title, sketch=_sketch(_sample(tensor)))] = _checksum(tensor)
+            found[Setting(kind, title, sketch=_sketch(_sample(tensor)))] = checksums(
+                bytes_of(tensor)
+            )
         if self._held:
             parts = [getattr(layer, name).flatten() for layer in self._held for name in STATISTICS]
             values = torch.cat([part.float().cpu() for part in parts])
             sketch = _sketch(_sample(values[:: math.ceil(len(values) / SAMPLED_VALUES)]))
             statistics = Setting(Kind.CONSTANT, "the statistics of frozen layers", sketch=sketch)
-            found = {statistics: _checksum(values), **found}
+            found = {statistics: checksums(bytes_of(values)), **found}
         return dict(sorted(found.items(), key=lambda item: item[0].kind is not Kind.DRAW))
 
 
@@ -219,10 +221,6 @@ def _is_mask(values: NDArray[np.float64]) -> bool:
     """Whether values repeat and have one sign, as those of a mask or an adjacency matrix do."""
     first = values[:64]
     return 4 * len(np.unique(first)) < 3 * len(first) and not values.min() < 0 < values.max()
-
-
-def _checksum(tensor: Tensor) -> list[int]:
-    return checksums(bytes_of(tensor))
 
 
 def _sample(tensor: Tensor) -> NDArray[np.float64]:

@@ -171,9 +171,9 @@ def _summed(
 
 
 def _write_mistakes(state_dir: Path | None, out: Path, *, overwrite: bool, as_json: bool) -> None:
+    from p2pfl.products.loading import load
     from p2pfl.products.media import write_mistakes
     from p2pfl.products.tables.model.mistakes import worst_mistakes
-    from p2pfl.products.tables.model.predictor import load
     from p2pfl.products.tables.task.resuming import last_site
 
     if state_dir is None:

@@ -223,8 +223,8 @@ def _spec_of(
 ) -> tuple[Spec, list[str]]:
     """Fit a spec to tables, or take that of a model; also return the warnings of their nodes."""
     from p2pfl.product_loader import is_folder
+    from p2pfl.products.loading import load
     from p2pfl.products.tables.analytics.rehearsal import fit_and_check, private_refusals
-    from p2pfl.products.tables.model.predictor import load
     from p2pfl.products.tables.model.site import Site
     from p2pfl.products.tables.reading.reading import describe, is_table
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import cache, cached_property
@@ -31,7 +30,6 @@ from p2pfl.products.tables.model.thresholds import chosen_classes, parse_thresho
 from p2pfl.products.tables.reading.reading import read_for_prediction, read_table
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.spec.spec_file import spec_of_model
-from p2pfl.saved_models import read_model
 from p2pfl.storage import state_files
 from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.text import printable
@@ -222,21 +220,6 @@ def require_readable(table: Table) -> None:
         more = len(table.unreadable) - 1
         others = f", and {more:,} more cannot be read" if more else ""
         raise TaskError(printable(f"{table.source}: {why}{others}"))
-
-
-def load(
-    path: str | os.PathLike[str],
-    model: str | None = None,
-    *,
-    image_model: str | None = None,
-    text_model: str | None = None,
-    backbones: str | os.PathLike[str] | None = None,
-) -> Predictor:
-    """Load the model of a table, as `p2pfl.load` does."""
-    path = Path(path).expanduser()
-    folder = None if backbones is None else os.fspath(backbones)
-    config = TableConfig(image_model=image_model, text_model=text_model, backbones=folder)
-    return predictor_of(read_model(path, model), path, embedders_for(path, config))
 
 
 def embedders_for(path: Path, given: TableConfig, *, quiet: bool = False) -> Embedders:

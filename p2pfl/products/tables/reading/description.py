@@ -71,8 +71,8 @@ def listed(texts: Sequence[str]) -> str:
 
 def _label(label: Numbers | Categories) -> str:
     if isinstance(label, Numbers):
-        low = _number(label.values.min())
-        return f"label {label.name}: a quantity from {low} to {_number(label.values.max())}"
+        low, high = label.values.min(), label.values.max()
+        return f"label {label.name}: a quantity from {low:.7g} to {high:.7g}"
     classes = [
         f"{level} ({rows:,})" for level, rows in zip(label.levels, label.counts, strict=True)
     ]
@@ -81,10 +81,6 @@ def _label(label: Numbers | Categories) -> str:
 
 def _counted(count: int, one: str, many: str | None = None) -> str:
     return f"1 {one}" if count == 1 else f"{count:,} {many or one + 's'}"
-
-
-def _number(value: float) -> str:
-    return f"{value:.7g}"
 
 
 def _percent(share: float) -> str:
