@@ -134,16 +134,13 @@ class Swarm:
             ConfigError: an argument cannot be used, or a setting of `join` rules such a run out.
             RunError: the members have not come within `wait_minutes`, the node has failed, or this
                 member has skipped the rest of its epochs while the others train.
-            StateError: `join` has resumed a run unasked, but the loader lacks some of its rows.
         """
-        from p2pfl.learning.data.spawning import warn_of_spawned_workers
         from p2pfl.loop.run.epochs import Epochs
         from p2pfl.loop.run.leaving import RunIterator
         from p2pfl.loop.run.private_plans import epochs_of
 
         session = self._session
         session.started()
-        warn_of_spawned_workers(loader)
         plan, batches = epochs_of(session.learner, count, loader, at_least, at_most)
         counter = session.begin_run(plan, wait_for, batches, each_step, each_epoch)
         epochs = Epochs(counter, session.learner, batches if loader is None else loader, batches)
@@ -178,14 +175,12 @@ class Swarm:
         Raises:
             ConfigError, RunError: as `epochs`.
         """
-        from p2pfl.learning.data.spawning import warn_of_any_spawned_workers
         from p2pfl.loop.run.leaving import RunIterator
         from p2pfl.loop.run.planning import plan_of_steps
         from p2pfl.loop.run.private_plans import steps_of
         from p2pfl.loop.run.steps import Steps
 
         self._session.started()
-        warn_of_any_spawned_workers()
         plan = steps_of(self._session.learner, plan_of_steps(count, every, at_least), at_most)
         counter = self._session.begin_run(plan, wait_for, each_step=each_step)
         return RunIterator(iter(Steps(counter, every and int(every))), counter.lifecycle.leaving)

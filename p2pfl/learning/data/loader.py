@@ -28,7 +28,6 @@ from torch.utils.data import (
 from p2pfl.core.parameters import chunks
 from p2pfl.errors import NoSamplesError, TaskError
 from p2pfl.learning.data.batches import Batches
-from p2pfl.learning.data.spawning import warn_of_spawned_workers
 from p2pfl.learning.validation import describe
 
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")
@@ -154,10 +153,6 @@ class Loader:
             held = dataset.tensors if type(dataset) is TensorDataset else self._arrays or ()
             return [tensor.numpy(force=True) for tensor in tensors_of(held)], rows
         return [], rows
-
-    def check_workers(self) -> None:
-        """Warn if starting a `DataLoader`'s workers would delay every epoch of a task."""
-        warn_of_spawned_workers(self._source, is_task=True)
 
     def in_process(self) -> Loader:
         """Turn a `DataLoader`'s workers off: a simulation would have them once for each node."""

@@ -21,7 +21,6 @@ from p2pfl.core.parameters import Vector
 from p2pfl.core.plan import obstacle
 from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.errors import ConfigError
-from p2pfl.learning.data.spawning import warn_of_spawned_workers
 from p2pfl.loop.background.start import IF_JOINT_RUN
 from p2pfl.loop.joining import join
 from p2pfl.loop.run.counter import Counter
@@ -79,7 +78,6 @@ class TrainerRun:
         self.swarm = swarm = join(name, model, optimizer, **options)
         try:
             swarm._session.learner.compare_classes(classes_of(loader))
-            warn_of_spawned_workers(loader)
             self._counter = counter = self._begin(wait_for, at_least)
         except BaseException as error:  # no trainer would close the swarm now
             swarm.__exit__(type(error), error, error.__traceback__)
