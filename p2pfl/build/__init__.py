@@ -9,8 +9,6 @@ The simulator's counterpart is `sim/world.py`.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from p2pfl.build.assembly import Assembled, TransportWrapper, assemble
 from p2pfl.build.options import (
     TASK_OPTIONS,
@@ -23,9 +21,6 @@ from p2pfl.build.preparation import Prepared, load_task, prepare
 from p2pfl.build.role import Job, Role
 from p2pfl.build.running import RunningNode, run_node, start_node
 
-if TYPE_CHECKING:
-    from p2pfl.build.start_banner import banner
-
 __all__ = [
     "TASK_OPTIONS",
     "Assembled",
@@ -35,7 +30,6 @@ __all__ = [
     "RunningNode",
     "TransportWrapper",
     "assemble",
-    "banner",
     "config_from_options",
     "host_name",
     "load_task",
@@ -45,12 +39,3 @@ __all__ = [
     "state_path",
     "task_config",
 ]
-
-
-def __getattr__(name: str) -> object:
-    """Import `banner` on demand, since a script's node prints none."""
-    if name != "banner":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from p2pfl.build.start_banner import banner
-
-    return banner

@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.build import Prepared, banner, host_name, prepare, run_node, state_path
+from p2pfl.build import Prepared, host_name, prepare, run_node, state_path
+from p2pfl.build.start_banner import banner
 from p2pfl.cli.node import load_config
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
 from p2pfl.lan.credentials.keys import SwarmKey

@@ -25,7 +25,8 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from click.testing import Result
 
-from p2pfl.build import banner, prepare, run_node
+from p2pfl.build import prepare, run_node
+from p2pfl.build.start_banner import banner
 from p2pfl.config import DeviceConfig
 from p2pfl.core.events import Started
 from p2pfl.errors import ConfigError, NetworkError, P2pflError, StateError

@@ -10,7 +10,8 @@ import pytest
 from click.testing import CliRunner
 
 import p2pfl
-from p2pfl.build import banner, config_from_options, prepare, run_node
+from p2pfl.build import config_from_options, prepare, run_node
+from p2pfl.build.start_banner import banner
 from p2pfl.cli import cli
 from p2pfl.errors import ProtectionError, StateError
 from p2pfl.lan.credentials.invitation import INVITATION_FILE, Access, Invitation

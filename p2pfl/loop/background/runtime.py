@@ -14,8 +14,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
-from p2pfl.build import Prepared, banner, run_node
+from p2pfl.build import Prepared, run_node
 from p2pfl.build.assembly import TransportWrapper
+from p2pfl.build.start_banner import banner
 from p2pfl.config import DeviceConfig
 from p2pfl.errors import DeviceError, P2pflError, SaveError, StateError, lack_of_memory
 from p2pfl.loop.background.sequel import Earlier, resume_from_environment

@@ -15,7 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
-from p2pfl.build import banner, state_path
+from p2pfl.build import state_path
+from p2pfl.build.start_banner import banner
 from p2pfl.cli.new_files import write_new
 from p2pfl.cli.output import echo
 from p2pfl.cli.typed_lines import TypedLines, has_terminal

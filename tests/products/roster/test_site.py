@@ -15,7 +15,8 @@ import numpy as np
 import pytest
 
 import p2pfl
-from p2pfl.build import banner, run_node
+from p2pfl.build import run_node
+from p2pfl.build.start_banner import banner
 from p2pfl.config import NodeConfig, StatusConfig
 from p2pfl.errors import ConfigError, ProtectionError, StateError
 from p2pfl.lan.credentials.certificates import Credentials
