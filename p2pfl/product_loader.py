@@ -49,7 +49,6 @@ _ENTRIES = {
     "invite_to_study": "cli.study:invite_to_study",  # `invite` is given a study
     "approved_study": "study.approval:approved_study",  # `status` lists the node of a study
     "RosterNews": "cli.roster_news:RosterNews",  # `node` has a roster
-    "task_hint": "cli.task_hint:task_hint",  # `node` has an invitation, but no task
 }
 
 

@@ -10,7 +10,6 @@ from p2pfl import product_loader
 
 if TYPE_CHECKING:
     from p2pfl.config import TableConfig
-    from p2pfl.lan.credentials.invitation import Invitation
     from p2pfl.prediction.following import Following
     from p2pfl.prediction.server import Server
     from p2pfl.storage.model_file import SavedModel
@@ -58,7 +57,6 @@ class _Products(Protocol):
     invite_to_study: _InviteToStudy
     RosterNews: Callable[[Any, Path], _News]  # takes the role's `sums`, which a product has made
     approved_study: Callable[[Path], _Study | None]
-    task_hint: Callable[[Invitation], str]
     table_server: Callable[
         [Path, str | None, SavedModel, TableConfig, int, Sequence[str]],
         tuple[Following[Any], Server[Any]],

@@ -13,7 +13,6 @@ from p2pfl.build import Prepared, host_name, prepare, run_node, state_path
 from p2pfl.build.start_banner import banner
 from p2pfl.cli.node import load_config
 from p2pfl.lan.credentials.invitation import INVITATION_FILE
-from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.products.tables.task.samples import sample_files
 from p2pfl.storage.identity import StateDir, default_path
 from tests.cli.commands import refusal
@@ -80,20 +79,8 @@ async def test_with_equal_weighting_the_status_does_not_tell_the_memory_of_the_d
         assert node.status()["memory_estimate_bytes"] is None
 
 
-async def hint(folder):
-    return await asyncio.to_thread(refusal, "node", "--join", folder / "s" / INVITATION_FILE)
-
-
-async def test_joining_without_a_task_names_the_swarms_label(tmp_path, table):
-    async with run_node(prepared(tmp_path, table, SwarmKey.new().text, label="diagnosis")) as node:
-        while len(node.node.documents.store) < 2:  # noqa: ASYNC110 (polling)
-            await asyncio.sleep(0.05)
-        said = await hint(tmp_path)
-    assert "'clinics' predicts diagnosis from age, " in said
-    assert "--label diagnosis" in said
-    assert "the task file of whoever invited you" in await hint(tmp_path)
-
-
-async def test_joining_without_a_task_names_a_built_in_one(tmp_path):
+async def test_joining_without_a_task_says_what_to_add(tmp_path):
+    invitation = tmp_path / "s" / INVITATION_FILE
     async with run_node(prepared(tmp_path, "breast-cancer")):
-        assert "add `breast-cancer`" in await hint(tmp_path)
+        said = await asyncio.to_thread(refusal, "node", "--join", invitation)
+    assert "for swarm 'clinics'; add the task of whoever invited you" in said

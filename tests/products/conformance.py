@@ -12,7 +12,6 @@ if TYPE_CHECKING:
     from p2pfl.products.cli.export_onnx import export_onnx
     from p2pfl.products.cli.roster_news import RosterNews
     from p2pfl.products.cli.study import invite_to_study
-    from p2pfl.products.cli.task_hint import task_hint
     from p2pfl.products.roster.questions_folder import newest_model
     from p2pfl.products.roster.site import RosterSite
     from p2pfl.products.study.approval import approved_study
@@ -42,7 +41,6 @@ if TYPE_CHECKING:
     cli.invite_to_study = invite_to_study
     cli.RosterNews = RosterNews
     cli.approved_study = approved_study
-    cli.task_hint = task_hint
     cli.table_server = table_server
 
     scenario.node_tables = node_tables

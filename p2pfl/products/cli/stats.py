@@ -236,13 +236,13 @@ async def _ask(
     failures = []
     for one in seen[:_ASKED_MAX]:
         try:
-            return await request_report(one.addresses[0], credentials)
+            return await _request_report(one.addresses[0], credentials)
         except NetworkError as error:
             failures.append(error)
     raise failures[0]
 
 
-async def request_report(address: str, credentials: Credentials | None) -> Report:
+async def _request_report(address: str, credentials: Credentials | None) -> Report:
     """Fetch and validate one node's report.
 
     Raises:
