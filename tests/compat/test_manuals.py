@@ -37,7 +37,7 @@ extended."""
 KINDS = {
     # The first two have no call of p2pfl. The third needs the files of a whole roster of sites.
     "not run": r"import onnxruntime|^WORDS = |await node\.sum\(",
-    "test": r"def test_\w+\(swarm",
+    "test": r"def test_\w+\((live_)?swarm",
     "script": r"def train\(rank",
     "application with samples": r"def add_sample\(",
     "prediction": r"predict\(tokens, lengths\)",
