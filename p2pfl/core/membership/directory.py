@@ -145,7 +145,7 @@ class Directory:
         """
         if len(message) == _CHECKSUMS.size:
             return
-        rows = _unpack(message[_CHECKSUMS.size :])
+        rows = fields.unpacked(EXTENSION, message[_CHECKSUMS.size :])
         if not isinstance(rows, list) or set(map(type, rows)) - {bytes}:
             raise WireError(f"{EXTENSION} is {fields.brief_repr(rows)}, expected a list of entries")
         for row in list(map(_parse, rows)):
@@ -186,17 +186,10 @@ def _bucket_of(node: str) -> int:
 @lru_cache(MAX_ENTRIES)  # most rows arrive many times, and simulated nodes share them
 def _parse(data: bytes) -> _Row:
     entry: DirectoryEntry = _ENTRY(
-        EXTENSION, _unpack(fields.packed(_ROW_BYTES_MAX)(EXTENSION, data))
+        EXTENSION, fields.unpacked(EXTENSION, fields.packed(_ROW_BYTES_MAX)(EXTENSION, data))
     )
     precedence = entry.incarnation, entry.refutation, entry.is_dead
     # no CRC, since the same change in two entries would cancel out
     digest = hashlib.blake2b(msgpack.packb((entry.node, *precedence)), digest_size=4).digest()
     checksum = 0 if entry.is_dead else int.from_bytes(digest)
     return _Row(entry, data, precedence, _bucket_of(entry.node), checksum)
-
-
-def _unpack(data: bytes) -> object:
-    try:
-        return msgpack.unpackb(data)
-    except (ValueError, RecursionError, msgpack.UnpackException) as error:
-        raise WireError(f"{EXTENSION} is not msgpack: {type(error).__name__}") from None

@@ -18,9 +18,18 @@ from typing import Annotated, NamedTuple
 
 import msgpack
 
-from p2pfl.core.wire.fields import count_to, flag, label, many, optional, packed, parsed, real
+from p2pfl.core.wire.fields import (
+    count_to,
+    flag,
+    label,
+    many,
+    optional,
+    packed,
+    parsed,
+    real,
+    unpacked,
+)
 from p2pfl.core.wire.messages import Count, NodeId
-from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
 
 EXTENSION = "reach"
@@ -102,7 +111,7 @@ def unpack_reach(data: bytes) -> Reach:
     Raises:
         WireError: it is malformed.
     """
-    reach: Reach = _REACH(EXTENSION, _unpack(data))
+    reach: Reach = _REACH(EXTENSION, unpacked(EXTENSION, data, max_array_len=MAX_VOUCHES))
     return reach
 
 
@@ -118,11 +127,8 @@ def unpack_vouches(data: bytes) -> tuple[Vouch, ...]:
     Raises:
         WireError: it is malformed.
     """
-    return tuple(_VOUCHES("vouches", _unpack(data))) if data else ()
-
-
-def _unpack(data: bytes) -> object:
-    try:
-        return msgpack.unpackb(data, max_array_len=MAX_VOUCHES)
-    except (ValueError, RecursionError, msgpack.UnpackException) as error:
-        raise WireError(f"{EXTENSION} is not msgpack: {type(error).__name__}") from None
+    return (
+        tuple(_VOUCHES("vouches", unpacked(EXTENSION, data, max_array_len=MAX_VOUCHES)))
+        if data
+        else ()
+    )

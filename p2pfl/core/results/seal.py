@@ -31,9 +31,9 @@ from p2pfl.core.wire.fields import (
     parsed,
     raw,
     text,
+    unpacked,
 )
 from p2pfl.core.wire.messages import Age, Count, NodeId, Real
-from p2pfl.errors import WireError
 from p2pfl.support.frozen import frozen
 from p2pfl.support.pages import pieces
 from p2pfl.support.units import list_text
@@ -414,10 +414,7 @@ def unpacker[T](kind: type[T], list_max: int = 4 * SITES_MAX) -> Callable[[bytes
     name = kind.__name__.lower()
 
     def unpack(data: bytes | memoryview) -> T:
-        try:
-            values = msgpack.unpackb(data, max_array_len=list_max, max_map_len=0)
-        except (ValueError, RecursionError, msgpack.UnpackException) as error:
-            raise WireError(f"{name} is not msgpack: {type(error).__name__}") from None
+        values = unpacked(name, data, max_array_len=list_max, max_map_len=0)
         record: T = check(name, values)
         return record
 

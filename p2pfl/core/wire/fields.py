@@ -15,6 +15,7 @@ from functools import cache, cached_property, lru_cache, partial
 from ipaddress import AddressValueError, IPv4Address, IPv6Address
 from typing import Any, get_type_hints
 
+import msgpack
 from pydantic_core import CoreSchema, SchemaValidator, ValidationError
 from pydantic_core import core_schema as core
 
@@ -220,3 +221,11 @@ def fields_of(kind: type) -> Check:
 def parsed(kind: type) -> Check:
     """Accept a list of the fields of dataclass `kind`, as an instance."""
     return _Validator(_schema(fields_of(kind)), _then(lambda values: kind(**values)))
+
+
+def unpacked(name: str, data: bytes | memoryview, **limits: int) -> Any:
+    """Decode untrusted msgpack within msgpack's `limits`, or raise a `WireError` about `name`."""
+    try:
+        return msgpack.unpackb(data, **limits)
+    except (ValueError, RecursionError, msgpack.UnpackException) as error:
+        raise WireError(f"{name} is not msgpack: {type(error).__name__}") from None

@@ -45,6 +45,7 @@ from p2pfl.core.wire.fields import (
     fields_of,
     many,
     parsed,
+    unpacked,
 )
 from p2pfl.core.wire.messages import (
     BITMAP,
@@ -140,6 +141,13 @@ _WithPayload = (
     | SharedUpdates
 )
 _WITH_PAYLOAD = frozenset(get_args(_WithPayload))
+_FIXED_CODECS = {
+    "copymodel": ("float32", COPY_VALUES_MAX),
+    "copied": ("float32", COPY_VALUES_MAX),
+    "shareupdates": (BYTES, UPDATES_BYTES_MAX),
+    "sharedupdates": (BYTES, UPDATES_BYTES_MAX),
+}
+"""The messages whose payload has one codec, and its largest size."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,12 +251,7 @@ def decode_header(packed: bytes) -> Head:
         WireError: anything but a complete, well-formed header of this version.
         UnknownMessageError: its type is not one of this release.
     """
-    try:
-        head = msgpack.unpackb(
-            packed, raw=False, strict_map_key=True, max_array_len=_MAX_LIST, max_map_len=_MAX_LIST
-        )
-    except (ValueError, RecursionError, msgpack.UnpackException) as error:
-        raise WireError(f"header is not msgpack: {str(error) or type(error).__name__}") from None
+    head = unpacked("header", packed, max_array_len=_MAX_LIST, max_map_len=_MAX_LIST)
     if not isinstance(head, list) or not head:
         raise WireError(f"header is {brief_repr(head)}, expected a list")
     if type(head[0]) is not int or head[0] != VERSION:
@@ -322,29 +325,20 @@ def _payload(kind: str, shape: Any) -> Encoded | None:
         raise WireError(f"{kind} has no payload")
     if not isinstance(shape, list) or len(shape) < 2:
         raise WireError(f"payload is {brief_repr(shape)}, expected [codec, size]")
-    if kind in ("copymodel", "copied"):
-        size = count("size", shape[1])
-        if shape[0] != "float32" or not 0 < size <= COPY_VALUES_MAX:
-            expected = f"1 to {COPY_VALUES_MAX} float32"
-            raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
-        return Encoded("float32", size, np.empty(0, np.uint8))
-    if kind in ("shareupdates", "sharedupdates"):
-        size = count("size", shape[1])
-        if shape[0] != BYTES or not 0 < size <= UPDATES_BYTES_MAX:
-            expected = f"1 to {UPDATES_BYTES_MAX} {BYTES}"
-            raise WireError(f"payload is {brief_repr(shape)}, expected {expected}")
-        return Encoded(BYTES, size, np.empty(0, np.uint8))
-    if (kind, shape[0]) in (("exchange", LOW_RANK), ("flow", LOW_RANK_FLOW)):
-        size, shapes = count("size", shape[1]), SHAPES("shapes", shape[2]) if shape[2:] else b""
-        if not 0 < size <= MAX_PAYLOAD_VALUES:
-            raise WireError(f"size is {size}, expected 1 to {MAX_PAYLOAD_VALUES}")
-        return Encoded(shape[0], size, np.empty(0, np.uint8), shapes=shapes)
-    is_relative = (kind, shape[0]) in (("exchange", NEAR), ("flow", TERNARY))
-    codec = shape[0] if is_relative else codec_name("codec", shape[0])
-    size, part = count("size", shape[1]), BITMAP("part", shape[2]) if shape[2:] else b""
+    codec, size, rest = shape[0], count("size", shape[1]), shape[2:]
+    no_data = np.empty(0, np.uint8)
+    if kind in _FIXED_CODECS:
+        only, most = _FIXED_CODECS[kind]
+        if codec != only or not 0 < size <= most:
+            raise WireError(f"payload is {brief_repr(shape)}, expected 1 to {most} {only}")
+        return Encoded(only, size, no_data)
     if not 0 < size <= MAX_PAYLOAD_VALUES:
         raise WireError(f"size is {size}, expected 1 to {MAX_PAYLOAD_VALUES}")
-    return Encoded(codec, size, np.empty(0, np.uint8), part)
+    if (kind, codec) in (("exchange", LOW_RANK), ("flow", LOW_RANK_FLOW)):
+        return Encoded(codec, size, no_data, shapes=SHAPES("shapes", rest[0]) if rest else b"")
+    if (kind, codec) not in (("exchange", NEAR), ("flow", TERNARY)):
+        codec_name("codec", codec)
+    return Encoded(codec, size, no_data, BITMAP("part", rest[0]) if rest else b"")
 
 
 # --- node status values --------------------------------------------------------------------------
