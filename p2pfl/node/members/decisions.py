@@ -36,7 +36,8 @@ class Decisions:
 
     async def save_news(self) -> None:
         """Write checkpoints after a change, or a crash would undo a denial or a rate for a time."""
-        if any((self.denying.take_news(), self.rate.take_news())):
+        if self.denying.is_unsaved or self.rate.is_unsaved:
+            self.denying.is_unsaved = self.rate.is_unsaved = False
             for _ in range(2):  # a node falls back to the previous one if the newest is damaged
                 await self._node.checkpointer.save()
 

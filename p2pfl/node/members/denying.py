@@ -10,39 +10,21 @@ two members that deny each other are both out, if both denials reach a third.
 from __future__ import annotations
 
 import logging
-from typing import Annotated
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.results.node_state import Denial
-from p2pfl.core.results.seal import pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError
 from p2pfl.node.members.decision_table import KEPT_MAX, is_in_force, next_version
 from p2pfl.node.members.owner import Owner
 from p2pfl.node.members.record import DENIED_EXTENSION
 from p2pfl.node.members.roll_call import RollCall
-from p2pfl.node.members.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
-from p2pfl.support.frozen import frozen
+from p2pfl.node.members.spreading import Spreading
 from p2pfl.support.text import one_line, printable
 from p2pfl.support.units import list_text
 
 log = logging.getLogger(__name__)
-
-
-@frozen
-class _Told:
-    digest: Annotated[bytes, raw(DIGEST_BYTES)]
-    denials: Annotated[tuple[Denial, ...], many(parsed(Denial), TOLD_MAX)]
-
-
-_unpack = unpacker(_Told)
-
-
-def _decode(data: bytes) -> tuple[bytes, tuple[Denial, ...]]:
-    told = _unpack(data)
-    return told.digest, told.denials
 
 
 class Denying:
@@ -53,14 +35,13 @@ class Denying:
         self._roll_call = roll_call
         self._record = roll_call.record
         self._warned_of: dict[str, None] = {}
-        self._has_news = False
+        self.is_unsaved = False
         self.spreading = Spreading(
             node,
             self._record.denials,
             extension=DENIED_EXTENSION,
             capability=Capability.DENIALS,
-            encode=lambda digest, told: pack(_Told(digest, told)),
-            decode=_decode,
+            kind=Denial,
             on_change=self._on_change,
         )
 
@@ -96,12 +77,7 @@ class Denying:
         news = _news(denial, is_denied=is_denied)
         log.warning("%s %s", _named(denial), news)
         node.recorder.notice("denied" if is_denied else "allowed", news, denial.node)
-        self._has_news = True
-
-    def take_news(self) -> bool:
-        """Return whether a denial has begun or ended since the last call."""
-        had_news, self._has_news = self._has_news, False
-        return had_news
+        self.is_unsaved = True
 
     def decide(self, member: str, name: str, *, is_lifted: bool, by: str = "") -> None:
         """Deny a member, or lift its denial; `by` names the device that asks, if it is another.

@@ -10,12 +10,9 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import Annotated
 
 from p2pfl.core.results.node_state import Retirement
-from p2pfl.core.results.seal import pack, unpacker
 from p2pfl.core.wire.capabilities import Capability
-from p2pfl.core.wire.fields import many, parsed, raw
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import ConfigError
 from p2pfl.node.members.decision_table import is_in_force, next_version
@@ -23,25 +20,10 @@ from p2pfl.node.members.owner import Owner
 from p2pfl.node.members.reach import wait_for_peers
 from p2pfl.node.members.record import RETIRED_EXTENSION
 from p2pfl.node.members.roll_call import RollCall
-from p2pfl.node.members.spreading import DIGEST_BYTES, TOLD_MAX, Spreading
-from p2pfl.support.frozen import frozen
+from p2pfl.node.members.spreading import Spreading
 from p2pfl.support.text import one_line
 
 log = logging.getLogger(__name__)
-
-
-@frozen
-class _Told:
-    digest: Annotated[bytes, raw(DIGEST_BYTES)]
-    retirements: Annotated[tuple[Retirement, ...], many(parsed(Retirement), TOLD_MAX)]
-
-
-_unpack = unpacker(_Told)
-
-
-def _decode(data: bytes) -> tuple[bytes, tuple[Retirement, ...]]:
-    told = _unpack(data)
-    return told.digest, told.retirements
 
 
 class Retiring:
@@ -56,8 +38,7 @@ class Retiring:
             self._retirements,
             extension=RETIRED_EXTENSION,
             capability=Capability.RETIREMENTS,
-            encode=lambda digest, told: pack(_Told(digest, told)),
-            decode=_decode,
+            kind=Retirement,
             on_change=self._on_change,
         )
 

@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import astuple
 from hashlib import blake2b
+
+import msgpack
 
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.results.node_state import Denial, Retirement
 from p2pfl.core.results.seal import pack
 from p2pfl.core.wire.capabilities import Capability
+from p2pfl.core.wire.fields import many, parsed, unpacked
 from p2pfl.core.wire.messages import Packet
 from p2pfl.errors import WireError
 from p2pfl.node.members.decision_table import is_in_force, merge
@@ -30,7 +34,8 @@ class Spreading[Decision: (Retirement, Denial)]:
 
     Args:
         capability: is announced by the peers that read `extension`.
-        encode, decode: convert a digest and some entries to the extension's bytes, and back.
+        extension: holds the digest of the sender's table, and some of its entries.
+        kind: the class of the entries.
         on_change: is called with a member's entry, and whether it is in force, when that changes.
     """
 
@@ -41,16 +46,14 @@ class Spreading[Decision: (Retirement, Denial)]:
         *,
         extension: str,
         capability: Capability,
-        encode: Callable[[bytes, tuple[Decision, ...]], bytes],
-        decode: Callable[[bytes], tuple[bytes, tuple[Decision, ...]]],
+        kind: type[Decision],
         on_change: Callable[[Decision, bool], None],
     ) -> None:
         self._node = node
         self._table: dict[str, Decision] = table
         self._extension = extension
         self._capability = capability
-        self._encode: Callable[[bytes, tuple[Decision, ...]], bytes] = encode
-        self._decode: Callable[[bytes], tuple[bytes, tuple[Decision, ...]]] = decode
+        self._entries = many(parsed(kind), TOLD_MAX)
         self._on_change: Callable[[Decision, bool], None] = on_change
         self._peers_max = node.config.limits.max_peers
         self._known_digest: bytes | None = None
@@ -67,17 +70,23 @@ class Spreading[Decision: (Retirement, Denial)]:
             turn = self._turn_of_peer.get(peer, 0) % len(entries)
             told = (entries[turn:] + entries[:turn])[:TOLD_MAX]
             put_bounded(self._turn_of_peer, peer, turn + len(told), self._peers_max)
-        return {self._extension: self._encode(self._digest, tuple(told))}
+        return {self._extension: msgpack.packb([self._digest, [*map(astuple, told)]])}
 
     def on_packet(self, packet: Packet) -> None:
         """Enter what a member tells."""
         digest = b""  # as from a node that has crashed before it saved any entry
-        if self._extension in packet.extensions:
+        if (data := packet.extensions.get(self._extension)) is not None:
             with suppress(WireError):
-                digest, told = self._decode(packet.extensions[self._extension])
+                digest, told = self._decode(data)
                 for one in told:
                     self.enter(one)
         put_bounded(self._digest_of_peer, packet.sender, digest, self._peers_max)
+
+    def _decode(self, data: bytes) -> tuple[bytes, tuple[Decision, ...]]:
+        match unpacked(self._extension, data, max_map_len=0):
+            case [bytes(digest), entries, *_] if len(digest) == DIGEST_BYTES:
+                return digest, self._entries(self._extension, entries)
+        raise WireError(f"{self._extension} is malformed, expected a digest and entries")
 
     def enter(self, new: Decision) -> None:
         """Take a decision, unless a later one is known."""

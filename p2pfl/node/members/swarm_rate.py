@@ -58,7 +58,7 @@ class SwarmRate:
         self.decision = saved
         self._node = node
         self._told_by: dict[str, _Told] = {}
-        self._has_news = False
+        self.is_unsaved = False
 
     @property
     def rate(self) -> float:
@@ -107,17 +107,12 @@ class SwarmRate:
     def _enter(self, new: RateDecision) -> None:
         if _rank(new) <= _rank(self.decision):
             return
-        before, self.decision, self._has_news = self.rate, new, True
+        before, self.decision, self.is_unsaved = self.rate, new, True
         if new.rate != before:
             self._node.rest.wake(self._node.clock())
             text = self.text() or f"is this node's own again, as decided at {one_line(new.by)}"
             log.warning("the learning rate %s", text)
             self._node.recorder.notice("rate", text)
-
-    def take_news(self) -> bool:
-        """Return whether the decision has changed since the last call."""
-        had_news, self._has_news = self._has_news, False
-        return had_news
 
     def announce_saved(self) -> None:
         """Say at a start that a stored rate overrules that of the task and the options."""
