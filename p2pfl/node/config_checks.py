@@ -35,14 +35,14 @@ def check_config(config: NodeConfig) -> None:
         aggregation.check(config)
     partners.RULES.find(config.gossip.partner_rule)
     staleness = staleness_rules.RULES.find(config.gossip.staleness_rule)
-    if config.fault_model == "byzantine" and staleness.function is not staleness_rules.catch_up:
+    if config.fault_model == "byzantine" and staleness is not staleness_rules.catch_up:
         raise ConfigError(
             'gossip.staleness_rule does nothing with fault_model = "byzantine", where a peer may '
             "lie about its training; remove one of them"
         )
     rule = weighting.RULES.find(config.gossip.mixing_rule)
     is_aggregated = config.fault_model == "byzantine" and config.robust.rule != "clip"
-    if is_aggregated and rule.function is not weighting.by_staleness:
+    if is_aggregated and rule is not weighting.by_staleness:
         raise ConfigError(
             f"gossip.mixing_rule does nothing with robust.rule = '{config.robust.rule}', which "
             "aggregates many models at once; remove one of them"

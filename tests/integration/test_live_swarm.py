@@ -76,8 +76,7 @@ async def test_a_node_that_fails_ends_the_test_at_once(live_swarm):
 
 
 async def test_a_staleness_rule_that_fails_stops_the_node(live_swarm, monkeypatch):
-    broken = staleness_rules.StalenessRule("own", lambda lag: 2)
-    monkeypatch.setattr(staleness_rules.RULES, "find", lambda name: broken)
+    monkeypatch.setitem(staleness_rules.RULES, "own", lambda lag: 2)
     with pytest.raises((ConfigError, ExceptionGroup)) as caught:  # a group if both fail at once
         async with live_swarm(TASK, nodes=2, gossip={"staleness_rule": "own"}) as nodes:
             await nodes.until(lambda: False)

@@ -7,12 +7,10 @@ arXiv:1903.03934, section 5.2), with a training cycle in place of an update at i
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import cached_property
 from typing import NamedTuple
 
 from p2pfl.config import GossipConfig
-from p2pfl.support.registry import Registry, checked_share, guarded
+from p2pfl.support.registry import Registry
 
 HORIZON_CYCLES = 40
 """The default rule counts ages from so long before a model fell behind, however old the swarm."""
@@ -42,27 +40,14 @@ class Lag(NamedTuple):
 type Discount = Callable[[Lag], float]
 
 
-@dataclass(frozen=True)
-class StalenessRule:
-    """A registered rule."""
-
-    name: str
-    function: Discount
-
-    @cached_property
-    def weight(self) -> Discount:
-        """The function, which raises `RuleError` unless it returns a number from 0 to 1."""
-        return guarded(f"staleness rule '{self.name}'", self.function, checked_share)
-
-
-RULES = Registry[StalenessRule]("staleness rule", "function")
+RULES = Registry[Discount]("staleness rule")
 
 
 def rule(name: str) -> Callable[[Discount], Discount]:
     """Register a function from a `Lag` to the weight of a stale model; at 1 it counts in full."""
 
     def register(function: Discount) -> Discount:
-        RULES.add(name, StalenessRule(name, function))
+        RULES.add(name, function)
         return function
 
     return register

@@ -9,12 +9,10 @@ get less (`mixing.MixingBudget`).
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
-from functools import cached_property
 from typing import NamedTuple, Protocol
 
 from p2pfl.config import GossipConfig
-from p2pfl.support.registry import Registry, checked_share, guarded
+from p2pfl.support.registry import Registry
 
 
 class Meeting(NamedTuple):
@@ -42,79 +40,48 @@ class Meeting(NamedTuple):
 
 
 class Surroundings(Protocol):
-    """What an exchange needs to know of the swarm around it."""
+    """What an exchange needs to know of the swarm around it; by default, of two equal nodes."""
 
     def samples(self, peer: str) -> tuple[int, int]:
-        """Return the training samples of this node and of a peer."""
-
-    def degrees(self, peer: str) -> tuple[int, int]:
-        """Return how many neighbours this node and a peer have."""
-
-    def share_of_others(self, peer: str, nodes: int) -> float:
-        """Return the share of the mean of so many nodes for which a peer's model stands."""
-
-    def mass_ratio(self, peer: str) -> float:
-        """Return this node's mass over a peer's."""
-
-    def importance(self, peer: str) -> float:
-        """Return how much a peer's model counts as a sample of the mean; 1 is usual."""
-
-    def mass_share(self, peer: str | None) -> float:
-        """Return a peer's share of all mass, or this node's for None; 1 unless two others train."""
-
-
-class Pair:
-    """The `Surroundings` of a swarm of two, of which nothing more is known."""
-
-    def samples(self, peer: str) -> tuple[int, int]:
-        """Neither tells."""
+        """Return the training samples of this node and of a peer; 0 for one that does not tell."""
         return 0, 0
 
     def degrees(self, peer: str) -> tuple[int, int]:
-        """Each has the other."""
+        """Return how many neighbours this node and a peer have."""
         return 1, 1
 
     def share_of_others(self, peer: str, nodes: int) -> float:
-        """One of two."""
+        """Return the share of the mean of so many nodes for which a peer's model stands."""
         return 0.5
 
     def mass_ratio(self, peer: str) -> float:
-        """They are equal."""
+        """Return this node's mass over a peer's."""
         return 1.0
 
     def importance(self, peer: str) -> float:
-        """It is the only one."""
+        """Return how much a peer's model counts as a sample of the mean; 1 is usual."""
         return 1.0
 
     def mass_share(self, peer: str | None) -> float:
-        """There is no third."""
+        """Return a peer's share of all mass, or this node's for None; 1 unless two others train."""
         return 1.0
+
+
+class Pair(Surroundings):
+    """The surroundings in a swarm of two, of which nothing more is known."""
 
 
 type Weigh = Callable[[Meeting], float]
 
 
-@dataclass(frozen=True)
-class MixingRule:
-    """A registered rule."""
-
-    name: str
-    function: Weigh
-
-    @cached_property
-    def weight(self) -> Weigh:
-        """The function, which raises `RuleError` unless it returns a number from 0 to 1."""
-        return guarded(f"mixing rule '{self.name}'", self.function, checked_share, is_fatal=False)
-
-
-RULES = Registry[MixingRule]("mixing rule", "function")
+RULES = Registry[Weigh]("mixing rule")
 
 
 def rule(name: str) -> Callable[[Weigh], Weigh]:
     """Register a function from a `Meeting` to a weight from 0 to 1; 0 declines the exchange."""
 
     def register(function: Weigh) -> Weigh:
-        RULES.add(name, MixingRule(name, function))
+        RULES.add(name, function)
         return function
 
     return register

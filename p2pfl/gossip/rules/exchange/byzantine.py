@@ -214,7 +214,7 @@ class DistanceFilter:
 
 
 class ByzantineFilter:
-    """The `ModelFilter` of robust mode: it accepts, clips, buffers or rejects received models.
+    """The filter of robust mode: it accepts, clips, buffers or rejects received models.
 
     Args:
         config: how models are mixed.

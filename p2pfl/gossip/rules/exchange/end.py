@@ -40,6 +40,7 @@ from p2pfl.gossip.rules.exchange.reply_cache import OpenExchange, OpenExchanges,
 from p2pfl.gossip.rules.links.link_policy import LinkPolicy
 from p2pfl.gossip.rules.low_rank.shapes import Shapes
 from p2pfl.gossip.rules.update.rule import UpdateRule
+from p2pfl.support.registry import checked_share, guarded
 
 CARRIED = dict.fromkeys((NEAR, TERNARY, LOW_RANK, LOW_RANK_FLOW), near.CARRIED)
 """The share of a mixing weight that takes effect in a codec, where that is not all of it."""
@@ -103,7 +104,12 @@ class End(Replica):
             limit_peers=limits.max_peers,
         )
         self.surroundings: Surroundings = Pair()
-        self._mixing_rule = RULES.find(config.mixing_rule)
+        self._mixing_rule = guarded(
+            f"mixing rule '{config.mixing_rule}'",
+            RULES.find(config.mixing_rule),
+            checked_share,
+            is_fatal=False,
+        )
         self._config = config
         self._budget = MixingBudget(config.mixing_weight)
         self._next_expiry = -math.inf

@@ -46,7 +46,7 @@ from p2pfl.core.wire.messages import (
 )
 from p2pfl.gossip.rules.exchange.byzantine import ByzantineFilter, DistanceFilter
 from p2pfl.gossip.rules.exchange.catch_up import CatchUpState
-from p2pfl.gossip.rules.exchange.filters import CrashFilter, ModelFilter
+from p2pfl.gossip.rules.exchange.filters import CrashFilter
 from p2pfl.gossip.rules.exchange.staleness import Staleness, caught_up
 from p2pfl.gossip.rules.exchange.swarm_mean import SwarmMean
 from p2pfl.gossip.rules.low_rank.directions import Directions
@@ -138,7 +138,9 @@ class Replica:
         self.distances = DistanceFilter(robust or RobustConfig(), limits.max_peers)
         self.robust = None if robust is None else ByzantineFilter(robust, self.distances)
         self.may_use_device = config.on_device and robust is None
-        self.filter: ModelFilter = self.robust or CrashFilter(self.distances, weights.size)
+        self.filter: ByzantineFilter | CrashFilter = self.robust or CrashFilter(
+            self.distances, weights.size
+        )
         if self.filter.has_scale:
             self.distances.record_norm(math.sqrt(squared(weights)))
         self._rng = rng

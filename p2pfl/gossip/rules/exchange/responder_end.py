@@ -211,7 +211,7 @@ class ResponderEnd(End):
         """
         meeting = self._meeting(peer, request, newest_steps)
         delay = meeting.staleness
-        weight = min(self._mixing_rule.weight(meeting), self._config.mixing_weight)
+        weight = min(self._mixing_rule(meeting), self._config.mixing_weight)
         weight *= self.staleness.mixing_factor(self.age, request.age, delay)
         if self.open_exchanges.is_asking(peer, request.payload.part):
             weight /= 2  # both flows take effect; at full weight they would swap the models

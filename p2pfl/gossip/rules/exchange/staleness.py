@@ -29,6 +29,7 @@ from p2pfl.core.exchange.weighting import Surroundings
 from p2pfl.core.generations import is_behind, steps_of
 from p2pfl.core.limits import put_bounded
 from p2pfl.core.parameters import Vector
+from p2pfl.support.registry import checked_share, guarded
 
 AWAKE_SHARE = 0.25
 """A node has slept if it has trained for under this share of the time since it met its peer."""
@@ -78,8 +79,12 @@ class Staleness:
         self._config = config
         self._limit = limit
         self._is_on = trusts_one_peer
-        self._rule = RULES.find(config.staleness_rule)
-        self.is_for_sleepers = self._rule.function is catch_up
+        self._rule = guarded(
+            f"staleness rule '{config.staleness_rule}'",
+            RULES.find(config.staleness_rule),
+            checked_share,
+        )
+        self.is_for_sleepers = self._rule is catch_up
         has_ratio = self.is_for_sleepers or "catch_up_ratio" in config.model_fields_set
         self.catch_up_ratio = config.catch_up_ratio if has_ratio else 0.0
         self._at_request: dict[str, tuple[Steps, Steps]] = {}
@@ -106,13 +111,13 @@ class Staleness:
             return 0.0
         if not self._is_on or age >= others_age:
             return 1.0
-        return self._rule.weight(self.lag(age, others_age))
+        return self._rule(self.lag(age, others_age))
 
     def mixing_factor(self, age: int, peers_age: int, delay: float) -> float:
         """Return what multiplies the mixing weight for a request that is `delay` cycles old."""
         if self.is_for_sleepers:
             return 1.0
-        return self._rule.weight(self._lag_of_request(age, peers_age, delay))
+        return self._rule(self._lag_of_request(age, peers_age, delay))
 
     def _lag_of_request(self, age: int, peers_age: int, delay: float) -> Lag:
         lag = self.lag(age, peers_age)
