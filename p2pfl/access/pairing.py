@@ -7,7 +7,6 @@ that mDNS finds, and each `--peer`.
 from __future__ import annotations
 
 import asyncio
-import logging
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from pathlib import Path
@@ -27,8 +26,6 @@ from p2pfl.storage.identity import swarm_of
 from p2pfl.support import shell, system
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
-
-log = logging.getLogger(__name__)
 
 SEARCH_S = 12.0
 _AGAIN_S = 1.0

@@ -102,13 +102,9 @@ def aggregate(
 
     Raises:
         ConfigError: there is no such rule.
-        ValueError: shapes do not fit, `clip` is negative, or there are too few models for f.
+        ValueError: there are too few models for f.
     """
     chosen = RULES.find(name)
-    if others.ndim != 2 or own.ndim != 1 or others.shape[1:] != own.shape or not own.size:
-        raise ValueError(f"models have shape {others.shape}, expected (m, {own.size}), not empty")
-    if f < 0 or not clip >= 0:
-        raise ValueError(f"f is {f} and clip {clip:g}, both must be at least 0")
     if 1 + len(others) < (least := models_needed(name, f, nnm=nnm)):
         raise ValueError(
             f"{name} got {1 + len(others)} models, our own included, and needs at least {least} "

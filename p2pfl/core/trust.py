@@ -89,10 +89,6 @@ class Reputation:
         self._records.pop(peer, None)
         return True
 
-    def is_banned(self, peer: str) -> bool:
-        """Whether a peer is permanently suspended."""
-        return peer in self.bans
-
     def points(self, peer: str, now: float) -> float:
         """Return a peer's penalty points after decay."""
         record = self._records.get(peer)

@@ -396,18 +396,11 @@ def test_the_minimum_number_of_models_of_each_rule():
     assert models_needed("clipped-gossip", 2, nnm=True) == 5
 
 
-def test_invalid_arguments_are_refused_with_value_and_bound():
+def test_an_unknown_rule_is_refused_with_the_nearest_name():
     stack = models(1, 5)
     own, others = stack[0], stack[1:]
     with pytest.raises(ConfigError, match=r"'crum': no such rule; did you mean 'krum'\? known"):
         aggregate("crum", own, others, f=1)
-    with pytest.raises(ValueError, match=r"shape \(4, 11\), expected \(m, 12\)"):
-        aggregate("median", own, others[:, 1:], f=1)
-    with pytest.raises(ValueError, match="not empty"):
-        aggregate("krum", own[:0], others[:, :0], f=1)
-    for f, clip in ((-1, 0.0), (1, -1.0), (1, float("nan"))):
-        with pytest.raises(ValueError, match=f"f is {f} and clip {clip:g}, both must be at least"):
-            aggregate("centered-clipping", own, others, f=f, clip=clip)
 
 
 def test_check_rejects_an_unknown_rule_and_too_small_a_window():

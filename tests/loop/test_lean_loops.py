@@ -74,7 +74,7 @@ def test_two_loops_meet_between_their_optima(mishap):
             elif mishap == "replaced":
                 state.take_over(state.x + 1, state.age)
             train(model, optimizer, swarm, target, 200)
-            assert isinstance(state.correction.term, Halves)
+            assert isinstance(state.rule.correction.term, Halves)
             assert (swarm._session.learner._copy._delta is None) == (mishap != "cast")
         return model.float()
 

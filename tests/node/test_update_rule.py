@@ -115,4 +115,4 @@ async def test_short_cycles_slow_momentum_down_unless_the_steps_have_none(
         learner.is_plain_sgd = is_plain_sgd
         node = swarm.start(name, learner, train={"steps_max": 2})
     await asyncio.sleep(3)
-    assert node.state.momentum.rate == pytest.approx(rate)
+    assert node.state.rule.momentum.estimate.rate == pytest.approx(rate)

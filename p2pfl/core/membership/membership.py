@@ -267,11 +267,6 @@ class Membership:
         changes, self._changes = self._changes, []
         return changes
 
-    @property
-    def health(self) -> int:
-        """Lifeguard's local health; see `FailureDetector`."""
-        return self._detector.health
-
     # --- rumours
 
     def rumours_for(

@@ -307,9 +307,6 @@ class NodeKey:
         self.public = private.public_key().public_bytes_raw()
         self.node = fingerprint(self.public)
 
-    def __repr__(self) -> str:
-        return f"NodeKey({self.node})"
-
     @classmethod
     def new(cls) -> NodeKey:
         """Generate a key in memory."""

@@ -547,13 +547,13 @@ def test_missed_acks_slow_probes_down_and_acks_speed_them_up():
     peers = "bcdefghijklmno"
     membership = view(peers)
     requests, _ = watch(membership, 0.0, 60.0)
-    assert membership.health == CONFIG.awareness_max - 1
+    assert membership._detector.health == CONFIG.awareness_max - 1
     slowest = [request.timeout_s for _, request in requests if not request.via][-1]
     assert slowest == TIMEOUT * CONFIG.awareness_max
     for peer in peers:
         receive(membership, peer, 60.0)
     requests, _ = watch(membership, 60.0, 120.0, replying=peers)
-    assert membership.health == 0
+    assert membership._detector.health == 0
     assert requests[-1][1].timeout_s == TIMEOUT
     assert requests[-1][0] - requests[-2][0] == pytest.approx(INTERVAL, abs=0.11)
 
@@ -566,7 +566,7 @@ def test_a_nack_keeps_local_health():
     membership.on_nack(request.target)
     membership.on_timeout(request.target, 3.5)
     assert membership.status_of(request.target) is SUSPECT
-    assert membership.health == 0
+    assert membership._detector.health == 0
 
 
 def test_a_late_tick_degrades_local_health_and_blames_no_peer():
@@ -580,14 +580,14 @@ def test_a_late_tick_degrades_local_health_and_blames_no_peer():
     assert membership.on_timeout(request.target, late) == []
     membership.tick(late)
     assert membership.status_of("e") is SUSPECT
-    assert membership.health > 0
+    assert membership._detector.health > 0
     watch(membership, late, late + suspicion_s(5) + 0.2, replying="bcd")
     assert membership.status_of("e") is DEAD
 
     alone_with_one = view("b")
     [request] = alone_with_one.tick(1.0)
     assert alone_with_one.on_timeout(request.target, late) == []
-    assert (alone_with_one.status_of("b"), alone_with_one.health) == (ALIVE, 1)
+    assert (alone_with_one.status_of("b"), alone_with_one._detector.health) == (ALIVE, 1)
 
 
 def test_the_dead_are_retried_after_growing_pauses_until_they_are_forgotten():
@@ -766,7 +766,7 @@ def test_accusations_against_this_incarnation_are_refuted(rumour, refutation):
     membership = view("b")
     membership.on_rumours([rumour], "b", 1.0)
     assert membership.refutation == refutation
-    assert membership.health == (refutation > 0)
+    assert membership._detector.health == (refutation > 0)
     if refutation:
         assert membership.rumours_for("")[0] == Rumour("a", (), ALIVE, 5, refutation)
         membership.on_rumours([rumour], "b", 1.0)
@@ -1018,7 +1018,7 @@ def test_a_confirmation_after_a_stall_does_not_count_the_stalled_time():
     for accuser in "de":
         membership.on_rumours([rumour_of("b", SUSPECT)], accuser, 60.0)
     assert member(membership, "b").due == pytest.approx(60 + suspicion_s(5), abs=INTERVAL)
-    assert membership.health == 1
+    assert membership._detector.health == 1
 
 
 def test_a_message_after_a_probe_makes_up_for_its_lost_ack():
@@ -1026,4 +1026,4 @@ def test_a_message_after_a_probe_makes_up_for_its_lost_ack():
     membership.on_failure("b", 0.0)
     assert membership.tick(0.0)
     receive(membership, "b", 0.1)
-    assert (membership.on_timeout("b", TIMEOUT), membership.health) == ([], 0)
+    assert (membership.on_timeout("b", TIMEOUT), membership._detector.health) == ([], 0)

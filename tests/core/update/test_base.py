@@ -14,14 +14,14 @@ from tests.core.world import gossip_state, normal, run_all
 
 def learning(size, *, is_halved):
     state = gossip_state(normal(size), beta=0.8)
-    state.momentum.is_halved = is_halved
+    state.rule.momentum.estimate.is_halved = is_halved
     state.rule.correction = DriftCorrection(size, is_halved=is_halved)
     run_all(state.rule.base.restart(state.x))
     return state
 
 
 def cycle(state, delta):
-    state.correction.on_flow(1.0)
+    state.rule.correction.on_flow(1.0)
     state.mixes += 1
     run_all(state.apply(delta, 5, 0.1, state.lineage))
 
@@ -47,7 +47,7 @@ def test_sixteen_bits_and_a_base_that_follows_the_flows_learn_what_plain_vectors
         if isinstance(exact, np.ndarray):
             found = lean.rule.saved(has_room=True, is_last=True)[name]
             np.testing.assert_allclose(found, exact, atol=0.02 * np.abs(exact).max(), err_msg=name)
-    assert plain.correction.term.any()
+    assert plain.rule.correction.term.any()
 
 
 def test_a_cycle_allocates_chunks_and_no_model():
@@ -73,7 +73,7 @@ def test_weights_that_are_replaced_during_the_pass_count_as_no_flow(chunks_done)
         if done == chunks_done:
             state.take_over(np.zeros_like(delta), 1000)
     assert not state.x.any()
-    assert state.momentum.previous is None
+    assert state.rule.momentum.estimate.previous is None
     assert state.drift() is None
 
 

@@ -124,4 +124,4 @@ async def test_correction_brings_nodes_together_and_survives_a_restart(swarm):
     again = swarm.start(
         "a1", Quadratic(targets(3)[0]), swarm="a1", incarnation=2, saved=saved, train=CORRECTING
     )
-    assert again.state.correction.term.any()
+    assert again.state.rule.correction.term.any()

@@ -159,4 +159,4 @@ async def test_momentum_counts_the_sites_behind_nats_and_no_member_without_data(
     for name in (HOST, SECOND_HOST)[:hosts]:
         start_host(swarm, name)
     await asyncio.sleep(20)
-    assert [node.state.momentum.beta for node in nodes] == [beta] * sites
+    assert [node.state.rule.momentum.estimate.beta for node in nodes] == [beta] * sites

@@ -40,12 +40,12 @@ async def test_lean_nodes_learn_and_resume_with_their_estimates_and_moments(tmp_
 
     async with start("a") as a, start("b", peers=[a.node.transport.address]), asyncio.timeout(120):
         state = a.node.state
-        while not (np.any(state.correction.term) and (a.node.progress.accuracy or 0) > 0.9):  # noqa: ASYNC110
+        while not (np.any(state.rule.correction.term) and (a.node.progress.accuracy or 0) > 0.9):  # noqa: ASYNC110
             await asyncio.sleep(0.05)
-    assert isinstance(state.momentum.drift, Halves)
+    assert isinstance(state.rule.momentum.estimate.drift, Halves)
     assert not SlowDevice(a.node.learner, 1).is_lean, "its step may expect plain arrays"
     before = newest(tmp_path / "a").saved
-    np.testing.assert_array_equal(before.correction, state.correction.term)
+    np.testing.assert_array_equal(before.correction, state.rule.correction.term)
 
     monkeypatch.setattr("p2pfl.node.gossip_mode.GossipMode._is_halted", lambda _: True)
     async with start("a") as again:

@@ -20,10 +20,10 @@ async def test_a_suspicion_travels_to_its_member_and_the_refutation_back(swarm):
     a1.members.on_rumours([Rumour(b2.id, (), Status.SUSPECT, 1)], "c3", a1.clock())
     await a1.rpc.call(b2.id, Probe())
     assert a1.members.member(b2.id).version == (1, 1)
-    assert (reasons(swarm, "a1"), b2.members.health) == (["heard"], 1)
+    assert (reasons(swarm, "a1"), b2.members._detector.health) == (["heard"], 1)
     b2.members.on_failure(a1.id, b2.clock())
     await asyncio.sleep(1)
-    assert b2.members.health == 0, "its probe was answered"
+    assert b2.members._detector.health == 0, "its probe was answered"
 
 
 @virtual
@@ -31,7 +31,7 @@ async def test_a_relay_that_reaches_a_member_saves_it_from_suspicion(swarm):
     a1, b2, _ = await quiet_nodes(swarm, 3)
     cut(swarm, a1, b2)
     await asyncio.sleep(8)
-    assert (reasons(swarm, "a1"), a1.members.health) == ([], 0)
+    assert (reasons(swarm, "a1"), a1.members._detector.health) == ([], 0)
 
 
 @virtual

@@ -50,8 +50,6 @@ from p2pfl.gossip.rules.exchange.filters import CrashFilter
 from p2pfl.gossip.rules.exchange.staleness import Staleness, caught_up
 from p2pfl.gossip.rules.exchange.swarm_mean import SwarmMean
 from p2pfl.gossip.rules.low_rank.directions import Directions
-from p2pfl.gossip.rules.update.correction import DriftCorrection
-from p2pfl.gossip.rules.update.momentum import QuasiGlobalMomentum
 from p2pfl.gossip.rules.update.rule import UpdateRule
 
 
@@ -177,16 +175,6 @@ class Replica:
         return self.weights.lineage
 
     @property
-    def momentum(self) -> QuasiGlobalMomentum:
-        """That of `rule`."""
-        return self.rule.momentum.estimate
-
-    @property
-    def correction(self) -> DriftCorrection | None:
-        """That of `rule`."""
-        return self.rule.correction
-
-    @property
     def is_downloading(self) -> bool:
         """Whether a large model is being fetched; meanwhile the node mixes nothing."""
         return self.catching_up.is_downloading
@@ -273,10 +261,6 @@ class Replica:
             norms.begin_cycle(self._values(), self.age)
         return self.rule.push(self.mixes)
 
-    def pace(self, now: float) -> float:
-        """Return the local steps per second; 0 unless the node trains with drift correction."""
-        return self.rule.pace(now)
-
     def apply(
         self,
         delta: Delta,
@@ -284,7 +268,6 @@ class Replica:
         learning_rate: float,
         lineage: int,
         share: float = 1.0,
-        cycle_steps: int | None = None,
         *,
         is_sent: bool = True,
     ) -> Iterator[None]:
@@ -296,10 +279,9 @@ class Replica:
             learning_rate: eta.
             lineage: `self.lineage` when the cycle began; an update of replaced weights is dropped.
             share: by which `delta` has been scaled.
-            cycle_steps: of the whole cycle, if the update is only a part of it.
             is_sent: whether the node begins an exchange after it, and so needs its directions.
         """
-        adding = self._apply(delta, steps, learning_rate, lineage, share, cycle_steps, is_sent)
+        adding = self._apply(delta, steps, learning_rate, lineage, share, is_sent)
         return self.weights.arrays.stepwise(adding)
 
     def _apply(
@@ -309,7 +291,6 @@ class Replica:
         learning_rate: float,
         lineage: int,
         share: float,
-        cycle_steps: int | None,
         is_sent: bool,
     ) -> Generator[None]:
         if is_sent and self.directions is not None and lineage == self.lineage:
@@ -333,7 +314,7 @@ class Replica:
         self.own_steps += steps
         self.updates += 1
         self.staleness.has_learnt |= update_norm > 0
-        self.cycle_steps = max(cycle_steps or 0, steps)
+        self.cycle_steps = steps
         self.staleness.on_cycle(self.cycle_steps)
         if self.filter.has_scale:
             self.distances.update_norm = smoothed(self.distances.update_norm, update_norm)
@@ -445,11 +426,6 @@ class Replica:
                 self.weights.replace(fresh, age, cause or self._cause_of(age))
 
         return Mixing(model, copy, finalize)
-
-    def catch_up(self, model: Model) -> Iterator[None]:
-        """Take over a pulled model if this node is still far behind it."""
-        if model.payload is not None and self.should_catch_up(model.age):
-            yield from self._replace(model.payload, model.age)
 
     def catch_up_with_median(self, models: Sequence[Model]) -> Iterator[None]:
         """Take over the coordinate-wise median of several models, to bootstrap or resync.

@@ -91,10 +91,6 @@ class QuasiGlobalMomentum:
         """x after the latest update, on the host; None while nothing is learnt."""
         return self.base.arrays.get(self.base.weights) if self.base.keeps_flows else None
 
-    @previous.setter
-    def previous(self, weights: Vector | None) -> None:
-        self.base = Base(weights)
-
     @property
     def rate(self) -> float:
         """The share of m that one cycle replaces."""

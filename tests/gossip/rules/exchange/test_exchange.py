@@ -15,6 +15,7 @@ from p2pfl.core.exchange.mixing import consensus_distance
 from p2pfl.core.links.links import RttEstimator
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.parameters.parts import span
+from p2pfl.core.update.base import Base
 from p2pfl.core.wire.messages import (
     Ack,
     Busy,
@@ -228,12 +229,18 @@ def test_a_node_catches_up_below_a_tenth_of_the_peers_age(initiator, responder, 
     assert type(respond(gossip_state(constant(0), age=responder), request)[0]) is kind
 
 
+def take_pulled(state: GossipState, model: Model):
+    """Replace the weights chunk by chunk, as after a reply with a much older model."""
+    if model.payload is not None and state.should_catch_up(model.age):
+        yield from state._replace(model.payload, model.age)
+
+
 def test_a_newcomer_that_has_trained_meanwhile_no_longer_catches_up():
     state = gossip_state(constant(0), age=0)
     exchange, _ = initiate(state, "j", 0.0)
     run_all(state.apply(constant(1), 500, 0.1, state.lineage))
     settle(state, exchange, CatchUp(exchange.seq, 1000, payload(9)))
-    run_all(state.catch_up(Model(1000, payload(9))))
+    run_all(take_pulled(state, Model(1000, payload(9))))
     assert np.array_equal(state.x, constant(1))
 
 
@@ -241,17 +248,17 @@ def test_a_pulled_model_is_copied_and_an_untrained_node_offers_none():
     old, newcomer = gossip_state(normal(LARGE), age=50), gossip_state(constant(0, LARGE), age=0)
     model, work = old.model("float32")
     run_all(work)
-    run_all(newcomer.catch_up(model))
+    run_all(take_pulled(newcomer, model))
     assert np.array_equal(newcomer.x, old.x)
     assert newcomer.age == 50
     assert gossip_state(constant(0), age=0).model("float32")[0] == Model(0, None)
-    run_all(newcomer.catch_up(Model(0, None)))
+    run_all(take_pulled(newcomer, Model(0, None)))
 
 
 def test_exactly_one_of_two_concurrent_catch_ups_applies():
     state = gossip_state(constant(1, LARGE), age=0)
-    first = state.catch_up(Model(1000, payload(8, LARGE)))
-    second = state.catch_up(Model(2000, payload(9, LARGE)))
+    first = take_pulled(state, Model(1000, payload(8, LARGE)))
+    second = take_pulled(state, Model(2000, payload(9, LARGE)))
     for _ in range(5):
         next(first, None)
         next(second, None)
@@ -265,7 +272,7 @@ def test_exactly_one_of_two_concurrent_catch_ups_applies():
 
 def catch_up(state: GossipState, value: float = 9.0) -> None:
     state.weights.age = 0
-    run_all(state.catch_up(Model(1000, payload(value, state.x.size))))
+    run_all(take_pulled(state, Model(1000, payload(value, state.x.size))))
 
 
 def test_flows_and_deltas_of_replaced_weights_are_dropped():
@@ -301,13 +308,16 @@ def test_work_in_progress_does_not_touch_the_weights_of_a_catch_up(begun):
         run_all(work)
     assert np.array_equal(state.x, constant(9, LARGE))
     assert state.age == age
-    assert state.momentum.previous is None
+    assert state.rule.momentum.estimate.previous is None
     assert begun == 0 or not np.array_equal(old, constant(0, LARGE))
 
 
 def test_training_inputs_do_not_change_during_mixing_and_catch_up():
     state = gossip_state(constant(0), beta=0.9)
-    state.momentum.drift, state.momentum.previous = constant(2), constant(0)
+    state.rule.momentum.estimate.drift, state.rule.momentum.estimate.base = (
+        constant(2),
+        Base(constant(0)),
+    )
     state.mixes += 1
     snapshot, drift = state.snapshot("float32", 0.0), state.drift()
     run_all(snapshot.work)
@@ -475,7 +485,7 @@ def test_a_cycle_tells_the_update_rule_its_pace_unless_it_learns_nothing():
         state.rule.correction = DriftCorrection(3, None)
         for now in range(100):
             state.on_cycle(1.0, learning_rate, now)
-    assert learning.pace(99.0) > idle.pace(99.0) == 0
+    assert learning.rule.pace(99.0) > idle.rule.pace(99.0) == 0
 
 
 def test_unresolved_exchanges_and_cached_replies_expire():
@@ -631,7 +641,7 @@ def test_every_change_of_the_weights_makes_a_new_snapshot_also_between_its_chunk
         "reply": lambda: begin_reply(state),
         "settle": lambda: iter(state.settle(exchange, flow)[1] or ()),
         "apply": lambda: state.apply(constant(3, LARGE), 1, 0.1, state.lineage),
-        "catch-up": lambda: state.catch_up(Model(1000, payload(4, LARGE))),
+        "catch-up": lambda: take_pulled(state, Model(1000, payload(4, LARGE))),
     }[change]()
     next(work)
     during = state.snapshot("float32", 0.0)

@@ -5,16 +5,16 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from p2pfl.core.wire.messages import AGE_MAX, Model
+from p2pfl.core.wire.messages import AGE_MAX
 from tests.core.world import gossip_state, make_request, respond, run_all
 
 ONES = np.ones(64, np.float32)
 
 
-def test_half_a_cycle_counts_its_own_steps_and_sets_the_scale_of_distances():
+def test_an_update_counts_its_steps_and_sets_the_scale_of_distances():
     state = gossip_state(0 * ONES)
-    run_all(state.apply(ONES, 4, 0.1, state.lineage, cycle_steps=9))
-    assert (state.age, state.own_steps, state.cycle_steps) == (1004, 4, 9)
+    run_all(state.apply(ONES, 4, 0.1, state.lineage))
+    assert (state.age, state.own_steps, state.cycle_steps) == (1004, 4, 4)
     assert state.distances.norm == state.distances.update_norm == 8
 
 
@@ -48,9 +48,8 @@ def test_a_newcomer_takes_its_scale_from_the_new_model_and_wants_no_other():
     assert (state.distances.norm, state.catching_up.take_older()) == (8, None)
 
 
-def test_a_model_that_is_missing_or_breaks_off_replaces_nothing():
+def test_a_model_that_breaks_off_replaces_nothing():
     state = gossip_state(ONES, age=0)
-    run_all(state.catch_up(Model(1000, None)))
     *_, mixing = state.on_request("j", 1, make_request(2 * ONES), newest_steps=0, now=0.0)
     mixing.abort()
     assert (state.age, state.lineage, state.x[0]) == (0, 0, 1)

@@ -7,6 +7,7 @@ import pytest
 
 from p2pfl.core.parameters import CHUNK
 from p2pfl.core.parameters.parts import BLOCK
+from p2pfl.core.update.base import Base
 from p2pfl.core.update.stage import Factors, SwarmView
 from p2pfl.gossip.rules.update import correction
 from p2pfl.gossip.rules.update.correction import DriftCorrection, Speed, pack_pace, unpack_pace
@@ -23,7 +24,7 @@ def correcting(size=SIZE, beta=0.0):
     state = gossip_state(normal(size), beta=beta)
     state.mixes += 1
     state.cycle_steps = STEPS
-    state.momentum.previous = state.x.copy()
+    state.rule.momentum.estimate.base = Base(state.x.copy())
     state.rule.correction = DriftCorrection(size, np.zeros(size, np.float32))
     for cycle in range(5):
         state.on_cycle(1.0, ETA, now=cycle - 4)
@@ -52,14 +53,14 @@ def receive(state, flow, *, peers_pace, seq=0):
 def test_steps_turn_towards_where_mixing_moved_the_weights(beta):
     state = correcting(beta=beta)
     plain = gossip_state(state.x, beta=beta)
-    plain.momentum.previous = state.x.copy()
+    plain.rule.momentum.estimate.base = Base(state.x.copy())
     flow = FLOW
     for one in (state, plain):
         receive(one, flow, peers_pace=STEPS)
         train(one)
         one.mixes += 1
     momentum = plain.drift() if beta else 0
-    np.testing.assert_allclose(state.correction.term, expected(flow), atol=1e-6)
+    np.testing.assert_allclose(state.rule.correction.term, expected(flow), atol=1e-6)
     np.testing.assert_allclose(state.drift(), expected(flow) + momentum, atol=1e-6)
     state.rule.momentum.ignore_mixes(state.mixes)
     np.testing.assert_allclose(state.drift(), expected(flow), atol=1e-6, err_msg="no new mix")
@@ -71,8 +72,10 @@ def test_the_corrections_of_two_ends_that_pull_apart_cancel():
         for sign, state in ends.items():
             receive(state, sign * FLOW, peers_pace=STEPS, seq=seq)
             train(state, -sign * (10 + sign) * FLOW)
-    assert np.linalg.norm(ends[1].correction.term) > 4 * np.linalg.norm(expected(FLOW))
-    np.testing.assert_allclose(ends[1].correction.term, -ends[-1].correction.term, atol=1e-5)
+    assert np.linalg.norm(ends[1].rule.correction.term) > 4 * np.linalg.norm(expected(FLOW))
+    np.testing.assert_allclose(
+        ends[1].rule.correction.term, -ends[-1].rule.correction.term, atol=1e-5
+    )
 
 
 def test_a_cycle_with_a_peer_that_does_not_correct_teaches_nothing():
@@ -80,41 +83,43 @@ def test_a_cycle_with_a_peer_that_does_not_correct_teaches_nothing():
     receive(state, FLOW, peers_pace=0)
     receive(state, FLOW, peers_pace=STEPS, seq=1)
     train(state)
-    assert not state.correction.term.any()
+    assert not state.rule.correction.term.any()
     receive(state, FLOW, peers_pace=STEPS, seq=2)
     train(state)
-    np.testing.assert_allclose(state.correction.term, expected(FLOW), atol=1e-5)
+    np.testing.assert_allclose(state.rule.correction.term, expected(FLOW), atol=1e-5)
 
 
 def test_a_flow_that_lands_between_the_chunks_of_an_update_is_counted_once():
     state = correcting(2 * CHUNK)
     flowed = np.zeros(2 * CHUNK, np.float32)
     own = flowed - 1
-    state.correction.on_flow(STEPS)
+    state.rule.correction.on_flow(STEPS)
     for _ in state.apply(own, STEPS, ETA, state.lineage):
         state.x[:] += np.float32(0.01)
         flowed += np.float32(0.01)
     assert flowed.all()
-    state.correction.on_flow(STEPS)
+    state.rule.correction.on_flow(STEPS)
     train(state, own)
-    np.testing.assert_allclose(state.correction.term, expected(flowed), rtol=2 * correction.LEAK)
+    np.testing.assert_allclose(
+        state.rule.correction.term, expected(flowed), rtol=2 * correction.LEAK
+    )
 
 
 def test_a_jump_makes_it_take_back_the_steps_and_no_more():
     state = correcting()
     state.x[:] += 1e4 * FLOW
-    state.correction.on_flow(STEPS)
+    state.rule.correction.on_flow(STEPS)
     train(state, -FLOW)
-    np.testing.assert_allclose(ETA * STEPS * state.correction.term, -FLOW, atol=1e-5)
+    np.testing.assert_allclose(ETA * STEPS * state.rule.correction.term, -FLOW, atol=1e-5)
 
 
 def under_random_flows(seed, beta, is_halved, trained, nodes=2):
     """Yield the state and u after each cycle; steps and flows have very unequal sizes."""
     rng = np.random.default_rng(seed)
     state = correcting(beta=beta)
-    state.momentum.is_halved = is_halved
+    state.rule.momentum.estimate.is_halved = is_halved
     state.rule.correction = DriftCorrection(SIZE, is_halved=is_halved)
-    state.correction.adjust(Factors(), SwarmView(dict.fromkeys(range(nodes - 1))))
+    state.rule.correction.adjust(Factors(), SwarmView(dict.fromkeys(range(nodes - 1))))
     for cycle in range(30):
         own, flow = (rng.normal(size=(2, SIZE)) + np.array([[1], [-1]])) * 10 ** rng.uniform(
             -1, 1, (2, 1)
@@ -123,7 +128,7 @@ def under_random_flows(seed, beta, is_halved, trained, nodes=2):
         if not cycle or rng.random() < 0.8:
             state.x[:] += flow * rng.choice([1, 1, 100])
             state.mixes += 1
-            state.correction.on_flow(STEPS)
+            state.rule.correction.on_flow(STEPS)
         train(state, own)
         yield state, own / (ETA * STEPS)
 
@@ -138,8 +143,8 @@ def block_norms(values):
 def test_neither_the_correction_nor_a_corrected_step_is_longer_than_the_step(seed, beta, is_halved):
     shares, left = [], []
     for state, u in under_random_flows(seed, beta, is_halved, lambda _: 1, nodes=3):
-        shares.append(block_norms(state.correction.term[:]) / block_norms(u))
-        left.append(block_norms(u - state.correction.term[:]) / block_norms(u))
+        shares.append(block_norms(state.rule.correction.term[:]) / block_norms(u))
+        left.append(block_norms(u - state.rule.correction.term[:]) / block_norms(u))
     assert np.max([shares, left]) <= 1 + (2**-8 if is_halved else 1e-6), "up to the rounding of c"
     assert np.min(left) < 0.9, "it does correct"
 
@@ -149,7 +154,7 @@ def test_neither_the_correction_nor_a_corrected_step_is_longer_than_the_step(see
 @pytest.mark.parametrize("seed", range(5))
 def test_in_a_pair_it_lengthens_the_steps_in_no_block(seed, beta, is_halved):
     left = [
-        block_norms(u - state.correction.term[:]) / block_norms(u)
+        block_norms(u - state.rule.correction.term[:]) / block_norms(u)
         for state, u in under_random_flows(seed, beta, is_halved, lambda _: 1)
     ]
     assert np.max(left) <= 1 + 1e-6
@@ -163,7 +168,10 @@ def test_values_that_the_users_steps_leave_alone_get_no_drift(frozen_from, beta,
     is_frozen = np.arange(SIZE) % 3 == 0
     cycles = under_random_flows(0, beta, is_halved, lambda n: ~is_frozen | (n < frozen_from))
     drifts = np.array(
-        [(state.momentum.drift if beta else state.correction.term)[:].copy() for state, _ in cycles]
+        [
+            (state.rule.momentum.estimate.drift if beta else state.rule.correction.term)[:].copy()
+            for state, _ in cycles
+        ]
     )
     assert not drifts[frozen_from:, is_frozen].any()
     assert drifts[frozen_from:, ~is_frozen].any()
@@ -171,7 +179,7 @@ def test_values_that_the_users_steps_leave_alone_get_no_drift(frozen_from, beta,
 
 def test_without_flows_a_correction_leaks_away():
     state = correcting()
-    state.correction.term[:] = -FLOW
+    state.rule.correction.term[:] = -FLOW
     for _ in range(60):
         train(state)
     np.testing.assert_allclose(state.drift(), -FLOW * (1 - correction.LEAK) ** 60, rtol=1e-4)
@@ -214,7 +222,7 @@ def test_an_absurd_pace_is_no_offer(claim):
 @pytest.mark.parametrize(("nodes", "share"), [(2, 1), (3, 1), (6, 0.5), (10, 0.3), (100, 0.3)])
 def test_a_larger_swarm_learns_its_corrections_more_slowly(nodes, share):
     state = correcting()
-    state.correction.adjust(Factors(), SwarmView(dict.fromkeys(range(nodes - 1))))
+    state.rule.correction.adjust(Factors(), SwarmView(dict.fromkeys(range(nodes - 1))))
     receive(state, FLOW, peers_pace=STEPS)
     train(state)
-    np.testing.assert_allclose(state.correction.term, expected(FLOW, share), atol=1e-6)
+    np.testing.assert_allclose(state.rule.correction.term, expected(FLOW, share), atol=1e-6)

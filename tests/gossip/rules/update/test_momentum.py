@@ -89,9 +89,12 @@ def test_momentum_is_section_3_step_by_step(beta, cycles):
         run_all(state.apply(delta, steps, ETA, state.lineage))
         reference.cycle(steps)
         assert np.allclose(state.x, reference.x, rtol=1e-3, atol=1e-4)
-        if state.momentum.drift is not None:
+        if state.rule.momentum.estimate.drift is not None:
             assert np.allclose(
-                state.momentum.drift, beta * np.array(reference.m), rtol=1e-2, atol=1e-3
+                state.rule.momentum.estimate.drift,
+                beta * np.array(reference.m),
+                rtol=1e-2,
+                atol=1e-3,
             )
 
 
@@ -191,12 +194,12 @@ def test_freshness_is_the_weight_mixed_in_for_each_update(flows):
             request = make_request(state.x + 1, seq=2 * cycle + flow, age=state.age)
             run_all(state.on_request("aa", 1, request, newest_steps=0, now=0)[-1])
         run_all(state.apply(np.ones(4, np.float32), 1, ETA, state.lineage))
-    assert state.momentum.freshness == pytest.approx(0.5 * flows, abs=0.01)
+    assert state.rule.momentum.estimate.freshness == pytest.approx(0.5 * flows, abs=0.01)
 
 
 @pytest.mark.parametrize("steps", [1, 2])
 def test_momentum_spans_as_many_steps_however_short_the_cycles(steps):
     state = gossip_state(np.zeros(4), beta=0.8)
-    state.momentum.freshness, state.cycle_steps = 4, steps
+    state.rule.momentum.estimate.freshness, state.cycle_steps = 4, steps
     state.on_cycle(1.0, ETA, now=0)
-    assert steps / state.momentum.rate == pytest.approx(MEMORY_STEPS)
+    assert steps / state.rule.momentum.estimate.rate == pytest.approx(MEMORY_STEPS)
