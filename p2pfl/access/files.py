@@ -115,19 +115,21 @@ def users_ring(swarm: str, work: str = "") -> Ring | None:
 def users_rings() -> dict[Path, Ring]:
     """Return all of this user's rings that can be read, by their files."""
     found = {}
-    with suppress(OSError, StateError):
-        for path in sorted(users_states().glob("*/.keyring*.json")):
-            with suppress(ConfigError):
-                if (ring := read_ring(path)) is not None:
-                    found[path] = ring
+    for path in users_files("*/.keyring*.json"):
+        with suppress(ConfigError):
+            if (ring := read_ring(path)) is not None:
+                found[path] = ring
     return found
 
 
 def desk_files() -> list[Path]:
     """Return the files of this user's desks."""
-    with suppress(OSError, StateError):
-        return sorted(users_states().glob("*/.desk-*.json"))
-    return []
+    return users_files("*/.desk-*.json")
+
+
+def changed_ring_files() -> list[Path]:
+    """Return what `remember_change` has stored, for all swarms."""
+    return users_files("*/.changed-*.json")
 
 
 def made_users_ring(swarm: str, work: str = "", first: Ring | None = None) -> Ring:
@@ -174,10 +176,10 @@ def remember_change(swarm: str, ring: Ring) -> None:
         _update(path, lambda stored: stored if stored and stored.follows(ring) else ring)
 
 
-def changed_ring_files() -> list[Path]:
-    """Return what `remember_change` has stored, for all swarms."""
+def users_files(pattern: str) -> list[Path]:
+    """Return what matches in this user's folder of states; nothing if that cannot be read."""
     with suppress(OSError, StateError):
-        return sorted(users_states().glob("*/.changed-*.json"))
+        return sorted(users_states().glob(pattern))
     return []
 
 

@@ -46,8 +46,7 @@ def files_named(name: str, state_dir: Path | None) -> list[Path]:
     if state_dir is not None:
         with suppress(OSError):
             found += sorted(Path(os.path.abspath(state_dir)).parent.glob(f"*/{name}"))  # noqa: PTH100
-    with suppress(OSError, StateError):
-        found += sorted(files.users_states().glob(f"*/*/{name}"))
+    found += files.users_files(f"*/*/{name}")
     return [path for path in dict.fromkeys(found) if _is_ours(path)]
 
 

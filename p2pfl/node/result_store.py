@@ -13,7 +13,7 @@ from p2pfl.core.durations import CostPause
 from p2pfl.core.limits import wear_bytes_per_day
 from p2pfl.core.parameters import Vector
 from p2pfl.core.results.blocks import standard_error
-from p2pfl.core.results.provenance import HISTORY, SEALED, SHARED, Provenance, Sealed
+from p2pfl.core.results.provenance import DAY_S, HISTORY, SEALED, SHARED, Provenance, Sealed
 from p2pfl.core.results.score import Score
 from p2pfl.core.results.seal import Seal
 from p2pfl.errors import ConfigError, StateError
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_DAY_S = 86_400.0
 _WEAR_SHARE = 1 / 3
 """Of `checkpoint_bytes_per_day`, that kept models may write in addition."""
 _BURST_MODELS = 8.0
@@ -53,7 +52,7 @@ class ModelWriter:
         self._clock = node.clock
         self._executor = executor
         bytes_per_day = _WEAR_SHARE * wear_bytes_per_day(config, model_bytes)
-        self._tokens_per_s = bytes_per_day / _DAY_S / model_bytes
+        self._tokens_per_s = bytes_per_day / DAY_S / model_bytes
         self._tokens = _BURST_MODELS
         self._refilled_at = node.clock()
         self._history_pause = CostPause(1 / _HISTORY_TIME_SHARE)

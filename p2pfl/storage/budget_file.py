@@ -33,7 +33,7 @@ from p2pfl.machine.forks import close_on_fork
 from p2pfl.storage import ledger_count
 from p2pfl.storage.identity import default_path, file_name
 from p2pfl.support import shell
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.presence import exists
 from p2pfl.support.system import LockFile, sync_directory
 
@@ -380,8 +380,7 @@ class BudgetFile:
             (".json", json.dumps(facts, indent=2).encode()),
             (".txt", _EVIDENCE.format_map(facts | lists).encode()),
         ):
-            with atomic_write(self._path.with_suffix(suffix), private=True) as file:
-                file.write(content)
+            write_private(self._path.with_suffix(suffix), content)
         if self.state_directory is not None:
             ledger_count.keep(self.state_directory, self.id, ledger)
 

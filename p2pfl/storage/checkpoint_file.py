@@ -46,7 +46,7 @@ from p2pfl.core.results.provenance import UNKNOWN
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import OPTIMIZER, Checkpoint, Scratch, State, StoredModel
 from p2pfl.storage import provenance_text
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import atomic_write, write_private
 from p2pfl.support.files import no_permission, open_replaceable
 from p2pfl.support.pages import page_out
 
@@ -214,8 +214,7 @@ class Checkpoints:
 
     def save_quota(self, data: bytes) -> None:
         """See `QuotaStore`."""
-        with atomic_write(self._newest.with_name(_QUOTA), private=True) as file:
-            file.write(data)
+        write_private(self._newest.with_name(_QUOTA), data)
 
     def load_quota(self) -> bytes | None:
         """See `QuotaStore`."""

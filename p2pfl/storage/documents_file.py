@@ -16,7 +16,7 @@ import msgpack
 from pydantic import FiniteFloat, TypeAdapter
 
 from p2pfl.core.replication.documents import RENEW_S, Document
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 from p2pfl.support.wall_clock import elapsed_s
 
@@ -50,8 +50,7 @@ def save_documents(directory: Path, documents: Sequence[Document]) -> None:
     """Replace the documents of a state directory; a failure is logged."""
     rows = [astuple(one) for one in _shifted(documents, time.time() - time.monotonic())]
     try:
-        with atomic_write(directory / DOCUMENTS, private=True) as file:
-            file.write(msgpack.packb((_FORMAT, rows)))
+        write_private(directory / DOCUMENTS, msgpack.packb((_FORMAT, rows)))
     except OSError as error:
         log.warning("the swarm's documents are not saved: %s", error.strerror)
 

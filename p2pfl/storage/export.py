@@ -38,7 +38,7 @@ from p2pfl.storage.checkpoint_file import (
     write,
 )
 from p2pfl.storage.kept_models import choose_model
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import atomic_write, write_private
 
 log = logging.getLogger(__name__)
 
@@ -130,9 +130,8 @@ def write_provenance(folder: Path, found: CheckpointFile) -> None:
         ConfigError: it cannot be written.
     """
     try:
-        with atomic_write(folder / "p2pfl.json", private=True) as file:
-            about = {"format": "p2pfl-provenance-1", **export_metadata(found)}
-            file.write(json.dumps(about, indent=2).encode())
+        about = {"format": "p2pfl-provenance-1", **export_metadata(found)}
+        write_private(folder / "p2pfl.json", json.dumps(about, indent=2))
     except OSError as error:
         raise ConfigError(f"cannot write to {folder}: {error.strerror}") from None
 

@@ -44,7 +44,7 @@ from p2pfl.errors import StateError
 from p2pfl.lan.credentials.keys import NODE_KEY, NodeKey
 from p2pfl.machine.forks import close_on_fork
 from p2pfl.storage.checkpoint_file import newest
-from p2pfl.support.atomic_write import TEMPORARY, atomic_write
+from p2pfl.support.atomic_write import TEMPORARY, write_private
 from p2pfl.support.files import read_bounded
 from p2pfl.support.presence import exists
 from p2pfl.support.system import LockFile, sync_directory
@@ -418,8 +418,7 @@ def _read_identity(path: Path) -> Identity | None:
 
 
 def _write(path: Path, identity: Identity) -> None:
-    with atomic_write(path / IDENTITY, private=True) as file:
-        file.write(_serialise(identity.model_dump()))
+    write_private(path / IDENTITY, _serialise(identity.model_dump()))
 
 
 def _serialise(fields: dict[str, object]) -> bytes:

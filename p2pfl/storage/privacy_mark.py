@@ -9,13 +9,13 @@ unknown                   not known, as in every file of p2pfl 0.2, which has no
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
-from p2pfl.storage.checkpoint_file import HEADER_BYTES_MAX, METADATA
-from p2pfl.support.files import open_replaceable
+from p2pfl.errors import StateError
+from p2pfl.storage.checkpoint_file import read_about
 
 KEY = "privacy"
 NONE = "none"
@@ -52,9 +52,6 @@ def weakest(marks: Iterable[str]) -> str:
 
 def read(path: Path) -> str | None:
     """The mark of a safetensors file; None if its header cannot be read."""
-    try:
-        with open_replaceable(path) as file:
-            length = min(int.from_bytes(file.read(8), "little"), HEADER_BYTES_MAX)
-            return str(json.loads(file.read(length))[METADATA].get(KEY, UNKNOWN))
-    except OSError, ValueError, TypeError, LookupError, AttributeError, RecursionError:
-        return None
+    with suppress(OSError, StateError):
+        return read_about(path).get(KEY, UNKNOWN)
+    return None

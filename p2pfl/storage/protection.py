@@ -32,7 +32,7 @@ from p2pfl.storage.checkpoint_file import FROZEN
 from p2pfl.storage.garbled_keys import ungarbled
 from p2pfl.storage.identity import JOURNAL, QUESTIONS
 from p2pfl.storage.restrictions import Restrictions
-from p2pfl.support.atomic_write import atomic_write, sync_directory
+from p2pfl.support.atomic_write import sync_directory, write_private
 from p2pfl.support.files import no_permission, read_bounded
 from p2pfl.support.presence import exists
 from p2pfl.support.units import list_text
@@ -249,8 +249,7 @@ def protect(
         if roster and not before.roster and any(any(path.glob(files)) for files in _GOSSIPED):
             _end_gossip(path, is_private=bool(before.privacy and before.privacy.is_on))
         if now != stored:
-            with atomic_write(path / PROTECTION, private=True) as file:
-                file.write(now.model_dump_json(indent=2).encode())
+            write_private(path / PROTECTION, now.model_dump_json(indent=2))
     except OSError as error:
         raise StateError(f"{path / PROTECTION} cannot be written: {error.strerror}") from None
     return protected
@@ -325,8 +324,7 @@ def carry_to_amended_study(path: Path) -> None:
         OSError, StateError: the file cannot be written, or is damaged.
     """
     if (stored := _read(path)) is not None:
-        with atomic_write(path / PROTECTION, private=True) as file:
-            file.write(_carried(stored).model_dump_json(indent=2).encode())
+        write_private(path / PROTECTION, _carried(stored).model_dump_json(indent=2))
 
 
 def _carried(stored: Protection) -> Protection:

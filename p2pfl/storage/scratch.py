@@ -19,13 +19,13 @@ from pathlib import Path
 import numpy as np
 
 from p2pfl.core.codecs import Bytes
+from p2pfl.core.results.provenance import DAY_S
 from p2pfl.machine import device
 from p2pfl.ports import Clock, in_memory
 from p2pfl.support.pages import ScratchMap
 
 log = logging.getLogger(__name__)
 
-_DAY_S = 86_400.0
 _FREE_MODELS = 8
 """So much of the disk is left to the checkpoints."""
 _SPARE_MODELS = 4
@@ -92,7 +92,7 @@ class ScratchFiles:
         Its age does not tell: Linux waits for half a minute only while it has plenty of memory.
         """
         now, unwritten = self._clock(), device.unwritten_bytes()
-        earned = self._bytes_per_day * (now - self._refilled_at) / _DAY_S
+        earned = self._bytes_per_day * (now - self._refilled_at) / DAY_S
         earned += unwritten - self._unwritten_bytes
         self._bytes_left = min(self._bytes_left + earned, self._bytes_per_day)
         self._refilled_at, self._unwritten_bytes = now, unwritten

@@ -164,8 +164,7 @@ async def keep_plan(directory: Path, plan: DataPlan) -> None:
             "previous": [round(one) for one in plan.previous],
         }
         try:
-            with atomic_write(directory / PLAN, private=True) as file:
-                file.write(json.dumps(account).encode())
+            write_private(directory / PLAN, json.dumps(account))
         except OSError as error:
             log.warning("the data plan's account is not saved: %s", error.strerror)
 
@@ -239,8 +238,7 @@ def ask_question(request: Path, question: str) -> dict[str, Any] | None:
         OSError: the request cannot be written.
     """
     token, reply = secrets.token_hex(8), request.with_suffix(_ANSWER)
-    with atomic_write(request, private=True) as file:
-        file.write(json.dumps([token, question]).encode())
+    write_private(request, json.dumps([token, question]))
     if not ask_node(request):
         return None
     found = {}

@@ -57,10 +57,10 @@ def atomic_write(
         temporary.unlink(missing_ok=True)
 
 
-def write_private(path: Path, text: str) -> None:
+def write_private(path: Path, content: str | bytes) -> None:
     """Replace a file that only this user can read."""
     with atomic_write(path, private=True) as file:
-        file.write(text.encode())
+        file.write(content.encode() if isinstance(content, str) else content)
 
 
 class FileWatch:

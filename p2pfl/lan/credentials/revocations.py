@@ -29,7 +29,7 @@ from p2pfl.core.trust import EquivocationProof, contradict, revocation_bytes, st
 from p2pfl.core.wire.messages import Revocation, SignedDigest
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.lan.credentials.keys import NODE_DIGITS, SIGNATURE_BYTES, NodeKey, SwarmKey, parse_node
-from p2pfl.support.atomic_write import FileWatch, atomic_write
+from p2pfl.support.atomic_write import FileWatch, write_private
 from p2pfl.support.files import no_permission, read_user_text
 from p2pfl.support.presence import exists, is_dir
 from p2pfl.support.system import make_folder
@@ -166,8 +166,7 @@ class RevocationFiles:
             return
         self._stored[revocation.node] = self._known[revocation.node] = revocation
         try:
-            with atomic_write(self._file, private=True) as file:
-                file.writelines(map(line, self._stored.values()))
+            write_private(self._file, b"".join(map(line, self._stored.values())))
         except OSError as error:
             log.warning(
                 "the revocation of %s is forgotten at the next start: %s", revocation.node, error
@@ -245,8 +244,7 @@ class EvidenceFiles:
                 log.warning("%s holds %d cases, no more are kept", self.folder, CASES_MAX)
                 return
             case = Case(swarm=self.swarm, statements=(evidence.first, evidence.second))
-            with atomic_write(path, private=True) as file:
-                file.write(case.model_dump_json(indent=2).encode() + b"\n")
+            write_private(path, case.model_dump_json(indent=2).encode() + b"\n")
         except (OSError, ValueError) as error:
             log.warning("evidence against %s could not be kept: %s", node, error)
         else:

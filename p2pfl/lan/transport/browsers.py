@@ -9,12 +9,12 @@ Nodes never send the headers that browsers add.
 
 from __future__ import annotations
 
-import ipaddress
 import socket
 from collections.abc import Collection, Mapping
 
 from aiohttp import hdrs
 
+from p2pfl.lan.addresses import numeric_host
 from p2pfl.support.text import printable
 
 
@@ -67,8 +67,4 @@ def is_own_host(host: str, names: Collection[str]) -> bool:
     bare = bare.rstrip(".")
     if bare == "localhost" or bare.endswith(".localhost") or bare in names:
         return True
-    try:
-        ipaddress.ip_address(bare.partition("%")[0])
-    except ValueError:
-        return False
-    return True
+    return numeric_host(bare.partition("%")[0]) is not None

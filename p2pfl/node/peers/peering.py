@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 
 from p2pfl.config import NodeConfig
 from p2pfl.core.events import Outcome
-from p2pfl.core.limits import RateLimiter
+from p2pfl.core.limits import RateLimiter, put_bounded
 from p2pfl.core.membership import Membership
 from p2pfl.core.membership.failure_detector import RETRY_ALONE_S, ProbeRequest
 from p2pfl.core.membership.peer_table import PeerTable
@@ -200,9 +200,7 @@ class Peering:
             self._static.setdefault(peer.addresses[0], None)
         else:
             self._drop_discovered(peer.node)
-            if len(self._discovered) >= self.config.limits.max_peers:
-                del self._discovered[next(iter(self._discovered))]
-            self._discovered[peer.node] = peer.addresses
+            put_bounded(self._discovered, peer.node, peer.addresses, self.config.limits.max_peers)
             is_missing = self._is_missing(peer.node, self.members.verified())
             if not is_missing or self.trust.is_banned(peer.node):
                 return

@@ -129,9 +129,7 @@ class SharedStatus:
         """Record a peer as a recent partner if the exchange transferred a model."""
         if payload_of(reply) is None and not isinstance(reply, CaughtUp):
             return
-        self._exchanged_at[peer] = self.clock()
-        if len(self._exchanged_at) > _RECENT:
-            del self._exchanged_at[min(self._exchanged_at, key=self._exchanged_at.__getitem__)]
+        put_bounded(self._exchanged_at, peer, self.clock(), _RECENT)
 
     async def sketch(self) -> None:
         """Periodically sketch the weights and estimate the consensus distance, until cancelled.
