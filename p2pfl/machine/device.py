@@ -1,10 +1,8 @@
-"""Sampling of the device's local time, battery, CPU load, energy use and memory.
+"""Sampling of the device's local time, battery, CPU load and memory.
 
     time      in the device's time zone
     battery   psutil; a device without battery information counts as on AC
     load      psutil: CPU use since the previous sample, excluding this process
-    energy    Linux RAPL counters, if readable, and never estimated: the platform counter
-              ("psys") if present, else all CPU packages plus DRAM
 
 Unreadable values are reported as unknown. Linux needs psutil only for battery and load.
 """
@@ -26,8 +24,6 @@ from p2pfl.errors import ConfigError
 from p2pfl.ports import DeviceState
 from p2pfl.support import system
 from p2pfl.support.units import DAY_MIN
-
-POWERCAP = Path("/sys/class/powercap")
 
 
 def psutil_for(config: ThrottleConfig) -> Any:
@@ -52,7 +48,6 @@ class Device:
 
     Args:
         config: selects what is sampled.
-        powercap: the directory of Linux's energy counters.
         local_time: returns the local time.
 
     Raises:
@@ -63,12 +58,10 @@ class Device:
         self,
         config: ThrottleConfig,
         *,
-        powercap: Path = POWERCAP,
         local_time: Callable[[], time.struct_time] = system.local_time,
     ) -> None:
         self._config = config
         self._local_time = local_time
-        self._energy = Energy(powercap)
         self._psutil = psutil_for(config)
         self._process = self._psutil and self._psutil.Process()
         self.sample()  # load is measured between two samples
@@ -87,43 +80,7 @@ class Device:
             minute=at.tm_wday * DAY_MIN + 60 * at.tm_hour + at.tm_min + at.tm_sec / 60,
             is_on_battery=battery is not None and battery.power_plugged is False,
             load=load,
-            energy_j=self._energy.joules(),
         )
-
-
-class Energy:
-    """Measures the machine's energy use since construction.
-
-    Args:
-        powercap: the directory of Linux's energy counters.
-    """
-
-    def __init__(self, powercap: Path) -> None:
-        self._total_uj = 0
-        found: dict[str, list[Path]] = {}
-        for zone in sorted(powercap.glob("intel-rapl:*")):
-            with suppress(OSError):
-                name = (zone / "name").read_text().strip().partition("-")[0]
-                found.setdefault(name, []).append(zone)
-        # avoid double counting: the platform includes packages, which include their cores
-        packages = found.get("package", [])
-        zones = found.get("psys") or packages + (found.get("dram", []) if packages else [])
-        self._last_uj = dict.fromkeys(zones, -1)
-        self.joules()
-
-    def joules(self) -> float | None:
-        """The total energy used, or None if the counters are unavailable."""
-        try:
-            for zone, last_uj in self._last_uj.items():
-                now_uj = int((zone / "energy_uj").read_text())
-                if now_uj < last_uj:
-                    # the counter wrapped around
-                    last_uj -= int((zone / "max_energy_range_uj").read_text())
-                self._total_uj += now_uj - last_uj if last_uj != -1 else 0
-                self._last_uj[zone] = now_uj
-        except OSError, ValueError:
-            self._last_uj = {}
-        return self._total_uj / 1e6 if self._last_uj else None
 
 
 _UNTOUCHED_BYTES = 64 << 20

@@ -1,4 +1,4 @@
-"""Sampling of the device's clock, battery, load and energy."""
+"""Sampling of the device's clock, battery and load."""
 
 from __future__ import annotations
 
@@ -13,10 +13,8 @@ import pytest
 
 from p2pfl.config import ThrottleConfig
 from p2pfl.errors import ConfigError
-from p2pfl.machine.device import Device, Energy, is_on_sd_card, psutil_for
+from p2pfl.machine.device import Device, is_on_sd_card, psutil_for
 from tests.platforms import needs_posix
-
-RANGE_UJ = 262_143_328_850
 
 
 @needs_posix
@@ -34,49 +32,9 @@ def test_quiet_hours_follow_a_device_that_travels_to_another_zone(
         time.tzset()
     assert (in_tokyo - in_greenwich) % (7 * 24 * 60) == pytest.approx(9 * 60, abs=5)
     sunday = time.strptime("2026-11-29 22:30:30", "%Y-%m-%d %H:%M:%S")
-    seen = Device(ThrottleConfig(), powercap=tmp_path, local_time=lambda: sunday).sample()
+    seen = Device(ThrottleConfig(), local_time=lambda: sunday).sample()
     assert seen.minute == 6 * 1440 + 22 * 60 + 30.5, "a week begins on Monday"
-    assert (seen.is_on_battery, seen.load, seen.energy_j) == (False, None, None)
-
-
-def counter(tree: Path, zone: str, name: str, energy_uj: int) -> Path:
-    folder = tree / zone
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "name").write_text(f"{name}\n")
-    (folder / "max_energy_range_uj").write_text(f"{RANGE_UJ}\n")
-    (folder / "energy_uj").write_text(f"{energy_uj}\n")
-    return folder / "energy_uj"
-
-
-def test_energy_is_what_all_packages_and_their_memory_took_or_else_the_platform(
-    tmp_path: Path,
-) -> None:
-    package = counter(tmp_path, "intel-rapl:0", "package-0", 5_000_000)
-    other = counter(tmp_path, "intel-rapl:1", "package-1", RANGE_UJ - 1_000_000)
-    memory = counter(tmp_path, "intel-rapl:0:1", "dram", 1_000_000)
-    cores = counter(tmp_path, "intel-rapl:0:0", "core", 2_000_000)
-    energy = Energy(tmp_path)
-    assert energy.joules() == 0
-    package.write_text("8500000\n")
-    other.write_text("500000\n")
-    memory.write_text("1250000\n")
-    cores.write_text("999000000\n")
-    assert energy.joules() == pytest.approx(3.5 + 1.5 + 0.25), "one has begun again at 0"
-    platform = counter(tmp_path, "intel-rapl:2", "psys", 0)
-    energy = Energy(tmp_path)
-    platform.write_text("3000000")
-    package.write_text("9500000")
-    assert energy.joules() == 3
-
-
-def test_energy_is_unknown_without_readable_counters(tmp_path: Path) -> None:
-    assert Energy(tmp_path / "nowhere").joules() is None
-    path = counter(tmp_path, "intel-rapl:0", "package-0", 0)
-    energy = Energy(tmp_path)
-    path.unlink()
-    assert energy.joules() is None
-    path.mkdir()  # as root everything can be read but this
-    assert Energy(tmp_path).joules() is None
+    assert (seen.is_on_battery, seen.load) == (False, None)
 
 
 @pytest.mark.parametrize(
