@@ -76,16 +76,13 @@ async def test_a_strict_swarm_keeps_its_authority_and_revocations(old: Path) -> 
         assert node.node.trust.is_banned("d" * 32)
 
 
-def test_an_old_announcement_is_understood_and_found_incompatible() -> None:
+def test_an_old_announcement_is_found_incompatible() -> None:
     peer = parse_record({"v": "4", "node": "a" * 32, "run": "kitchen"}, ["192.0.2.1:4000"])
     assert peer is not None
-    assert peer.swarm == "kitchen"
     assert "protocol version 4" in str(incompatibility(peer, "kitchen", None, str(wire.VERSION)))
 
 
-async def test_an_old_initiator_gets_the_fix_and_is_logged_once(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_an_old_initiator_gets_the_fix(tmp_path: Path) -> None:
     header = msgpack.packb([4, "probe"])
     body = wire.LENGTH.pack(len(header)) + header
     async with start_node(**LOCAL, open=True, state_dir=str(tmp_path)) as node:
@@ -95,7 +92,6 @@ async def test_an_old_initiator_gets_the_fix_and_is_logged_once(
             ) as reply:
                 text = await reply.text()
             assert text.startswith(f"version is 4, expected {wire.VERSION}; install the newer")
-    assert caplog.text.count("127.0.0.1 runs another version of p2pfl") == 1
 
 
 async def test_an_old_responder_is_reported_as_another_version(

@@ -100,8 +100,6 @@ def parse_record(
     Returns:
         The announcement, or None if the record is invalid.
     """
-    if "run" in record:  # the key in p2pfl 0.1
-        record = {"swarm": record["run"], **record}
     fields = {key: record[key] or "" for key in _FIELDS if key in record}
     if not ({"v", "node"} <= fields.keys() and all(_is_valid(*field) for field in fields.items())):
         return None
