@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.absence.shared_model import SharedModel
 from p2pfl.core.generations import age_of, generation_of, is_behind, steps_of
 from p2pfl.core.parameters import Vector
-from p2pfl.core.results.origin import Origin
 from p2pfl.core.results.provenance import (
     LATEST,
     MEAN,
@@ -86,11 +85,6 @@ class Restoring:
         self.origins.is_gossiping = False
         self.shared.end()
 
-    @property
-    def origin(self) -> Origin:
-        """That of the node's model."""
-        return self.origins.own
-
     def replaced(self) -> dict[str, Any] | None:
         """Describe the last replaced model, with the command that brings it back."""
         return self.replacements.describe()
@@ -103,7 +97,7 @@ class Restoring:
         """Add to a checkpoint's description what a later restore must know."""
         if not self.capabilities:  # this node has not followed it, so it would be out of date
             return of_model
-        return replace(of_model, origin=self.origin)
+        return replace(of_model, origin=self.origins.own)
 
     def before_replacement(self, age: int, cause: Cause) -> None:
         """Look at the model a last time, before weights of this age replace it."""
@@ -134,7 +128,7 @@ class Restoring:
         Args:
             in_memory: the replaced model and the unwritten ones; none if no training was lost.
         """
-        node, learner, origin = self._node, self._node.learner, self.origin
+        node, learner, origin = self._node, self._node.learner, self.origins.own
         is_anew = origin.is_dated and 0 < origin.version == origin.anew_version
         if learner.has_private and in_memory and not is_anew:
             # a choice by private test data would show in the updates that follow

@@ -313,11 +313,6 @@ class Membership:
 
     # --- queries
 
-    @property
-    def version(self) -> int:
-        """Grows whenever `live`, `alive`, `verified` or `names` may have changed."""
-        return self.table.version
-
     def last_heard(self, node: str) -> float:
         """Return the time of a member's last message, or -inf if there was none."""
         member = self._known.get(node)

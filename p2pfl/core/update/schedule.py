@@ -98,6 +98,7 @@ class Schedule(Stage):
         limit: how many peers are remembered.
 
     Attributes:
+        own: the rates of this node's learner.
         idle_peers: those whose latest packet said that they are idle, and whether out of step.
         factor: the operator's, which all rates include.
     """
@@ -112,7 +113,7 @@ class Schedule(Stage):
     ) -> None:
         self.is_shared = is_shared
         self.idle_peers: dict[str, bool] = {}
-        self._own = own or SharedSchedule()
+        self.own = own or SharedSchedule()
         self._reads_updates = own is None
         self._saved = saved
         self._limit = limit
@@ -132,7 +133,7 @@ class Schedule(Stage):
     @property
     def is_idle(self) -> bool:
         """Whether this node's steps have been too short, beside its peers', to count."""
-        if self.is_shared and self._steps and not self._own.peak:
+        if self.is_shared and self._steps and not self.own.peak:
             # From its first packet on, or the untrained model would be the last one of all.
             # But learners without a rate state 0 on every node.
             return self._peers_level > 0 or not self._has_exchanged
@@ -145,14 +146,9 @@ class Schedule(Stage):
         }
 
     @property
-    def own(self) -> SharedSchedule:
-        """The rates of this node's learner."""
-        return self._own
-
-    @property
     def rates(self) -> tuple[float, float] | None:
         """The latest rate and the peak; None before the first step ever."""
-        return (self._own.rate, self._own.peak) if self._steps else self._saved
+        return (self.own.rate, self.own.peak) if self._steps else self._saved
 
     @property
     def unscaled_rates(self) -> tuple[float, float] | None:
@@ -169,8 +165,8 @@ class Schedule(Stage):
         ratio, self.factor = factor / self.factor, factor
         if ratio == 1:
             return False
-        self._own.rate *= ratio
-        self._own.peak *= ratio
+        self.own.rate *= ratio
+        self.own.peak *= ratio
         self._peers_rate *= ratio
         self._saved = self._saved and (self._saved[0] * ratio, self._saved[1] * ratio)
         self._learnt_at *= ratio
@@ -178,7 +174,7 @@ class Schedule(Stage):
 
     def on_update(self, steps: int, learning_rate: float) -> bool:
         """Record an update; return whether the peak has outgrown what m and c were learnt at."""
-        own = self._own
+        own = self.own
         if self._reads_updates:
             own.on_steps(steps, learning_rate)
             own.on_update()
@@ -198,7 +194,7 @@ class Schedule(Stage):
         had_news, self._has_news = self._has_news, False
         if not swarm.trainers:
             self._peers_level = 0.0
-        peak = self._own.peak
+        peak = self.own.peak
         ahead = min(self._peers_level, self._peers_rate / peak if peak else 1.0)
         missing = self._update_steps * (_IDLE_BELOW * ahead - self._level)
         self._shortfall = max(self._shortfall + missing, 0.0)
@@ -224,8 +220,8 @@ class Schedule(Stage):
         has_level = self._steps > 0 and now <= self._level_until
         if self.is_shared and has_level and isinstance(body, Exchange | Flow):
             found[_LEVEL_EXTENSION] = _FORMAT.pack(self._level)
-            if self._own.kind:
-                found[_RATE_EXTENSION] = _RATE_FORMAT.pack(self._own.rate)
+            if self.own.kind:
+                found[_RATE_EXTENSION] = _RATE_FORMAT.pack(self.own.rate)
         return found
 
     def on_packet(self, packet: Packet, now: float) -> None:

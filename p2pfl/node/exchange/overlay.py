@@ -131,7 +131,7 @@ class Overlay:
             if self._size > size_before:
                 return
             self._filling_until = -math.inf
-        state = directory.changes, self.rpc.members.version, self.partners.rewirings
+        state = directory.changes, self.rpc.members.table.version, self.partners.rewirings
         if state != self._planned_for:
             self._planned_for = state
             self._plan(directory, now)

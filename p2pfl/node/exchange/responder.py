@@ -357,8 +357,6 @@ class Responder:
                 reply = state.on_query_outcome(sender, packet.incarnation, body, now)
             case _ if handler := self.handlers.get(type(body)):
                 reply, mixing = handler.on_request(sender, body)
-                if mixing is not None:
-                    mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case Probe(target=None):
                 reply = Ack(state.age, state.own_steps)
             case Probe(target=str(target)) if (
@@ -375,11 +373,11 @@ class Responder:
                 reply = self.documents.on_request(sender, body)
             case Pull():
                 reply, mixing = self._pulled(body, packet.extensions.get(TEACHER_EXTENSION))
-                if mixing is not None:
-                    mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
             case _:
                 self.trust.record_fault(sender, Reason.MALFORMED)
                 reply = Refused(Reason.MALFORMED, f"{type(body).__name__} is not a request")
+        if mixing is not None and mixing.on_done is None:
+            mixing.on_done = lambda error: self._record_bug("the reply to", sender, error)
         try:
             return Response(self.rpc.packet(reply, sender, extensions, request=packet), mixing)
         except BaseException:

@@ -99,7 +99,7 @@ class Trust:
     authenticates: bool
     signer: Signer | None
     revocations: RevocationList | None
-    on_proof: Callable[[EquivocationProof], None] | None
+    on_proof: Callable[[EquivocationProof], None]
     equivocations: EquivocationDetector = field(
         default_factory=lambda: EquivocationDetector(_TRACKED_SIGNERS)
     )
@@ -146,8 +146,6 @@ class Trust:
 
     def digests_for(self, peer: str) -> tuple[SignedDigest, ...]:
         """Return a recent proof, or a sample of others' digests, for a model sent to `peer`."""
-        if self.signer is None:
-            return ()
         if self._proofs_to_forward:
             proof = self._proofs_to_forward.popleft()
             return proof.first, proof.second
@@ -223,8 +221,7 @@ class Trust:
         self._report([offender], f"signed two models for exchange {proof.first.seq}")
         if was_verified:  # so that throwaway keys cannot fill the disk or the queue
             self._proofs_to_forward.extend([proof] * _PROOF_FORWARDS)
-            if self.on_proof is not None:
-                self.on_proof(proof)
+            self.on_proof(proof)
 
     # --- sanctions -------------------------------------------------------------------------------
 

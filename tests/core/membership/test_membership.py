@@ -873,12 +873,12 @@ def test_a_rumoured_member_is_probed_at_once_and_verified_by_its_first_message()
 
 def test_the_version_of_a_view_grows_with_a_new_name_and_with_a_new_status():
     membership = view("b")
-    first = membership.version
+    first = membership.table.version
     membership.on_message("b", (), 1, 1, 0, 0.0, "north")
     assert membership.names() == {"b": "north"}
-    second = membership.version
+    second = membership.table.version
     membership.on_rumours([rumour_of("b", SUSPECT, refutation=1)], "c", 0.0)
-    assert first < second < membership.version
+    assert first < second < membership.table.version
 
 
 @pytest.mark.parametrize("reason", ["restarted", "rumour"])
