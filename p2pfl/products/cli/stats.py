@@ -13,7 +13,7 @@ import click
 
 from p2pfl.cli.access import KEY_FIX, observer, observer_options
 from p2pfl.cli.models import model_option
-from p2pfl.cli.new_files import check_new
+from p2pfl.cli.new_files import check_new, write_new
 from p2pfl.cli.options import UserPath, allow_code, json_option, running_node_argument
 from p2pfl.cli.output import echo
 from p2pfl.errors import ConfigError, NetworkError, StateError
@@ -172,7 +172,7 @@ def _summed(
 
 def _write_mistakes(state_dir: Path | None, out: Path, *, overwrite: bool, as_json: bool) -> None:
     from p2pfl.products.loading import load
-    from p2pfl.products.media import write_mistakes
+    from p2pfl.products.media import mistakes_page
     from p2pfl.products.tables.model.mistakes import worst_mistakes
     from p2pfl.products.tables.task.resuming import last_site
 
@@ -184,7 +184,7 @@ def _write_mistakes(state_dir: Path | None, out: Path, *, overwrite: bool, as_js
     check_new(out, overwrite=overwrite)
     predictor = load(state_dir)
     found, rows = worst_mistakes(last_site(state_dir), predictor)
-    write_mistakes(out, found, among=rows)
+    write_new(out, mistakes_page(found, among=rows))
     if as_json:
         echo(json.dumps({"file": str(out), "mistakes": len(found), "rows": rows}))
     else:

@@ -112,7 +112,6 @@ def invite_to_study(
     from p2pfl.lan.credentials.keys import SwarmKey
     from p2pfl.products.study import invite_to, load_study
     from p2pfl.products.study.keys import earlier_key, keep_key
-    from p2pfl.support.atomic_write import atomic_write
 
     found = load_study(path)
     out = out or Path(f"{found.name}.study")
@@ -120,11 +119,7 @@ def invite_to_study(
     earlier = earlier_key(found, out)
     key = SwarmKey.load(Path(key_file)) if key_file else earlier or SwarmKey.new()
     invitation = invite_to(found, key, hosts)
-    try:
-        with atomic_write(out, private=True) as file:
-            file.write(f"{invitation.text}\n".encode())
-    except OSError as error:
-        raise ConfigError(f"cannot write {out}: {error.strerror}") from None
+    write_new(out, f"{invitation.text}\n".encode())
     keep_key(found, key)
     if earlier not in (None, key):
         echo("warning: earlier invitations to this study have another key; replace them", err=True)

@@ -29,7 +29,7 @@ from p2pfl.products.media.images.folder import (
     scan_folder,
 )
 from p2pfl.products.media.layout import Hints
-from p2pfl.products.media.mistakes import Mistake, write_mistakes
+from p2pfl.products.media.mistakes import Mistake, mistakes_page
 from p2pfl.products.media.ngrams import HASHED
 from p2pfl.products.media.sifting import Sifted, near_copies, sift, unused_notices
 
@@ -58,11 +58,11 @@ __all__ = [
     "is_image",
     "is_image_name",
     "known",
+    "mistakes_page",
     "named",
     "near_copies",
     "pinned",
     "scan_folder",
     "sift",
     "unused_notices",
-    "write_mistakes",
 ]

@@ -12,9 +12,7 @@ from dataclasses import dataclass
 from html import escape
 from pathlib import Path
 
-from p2pfl.errors import ConfigError
 from p2pfl.products.media.images.content import BrokenImageError, read_image_file
-from p2pfl.support.atomic_write import atomic_write
 from p2pfl.support.units import count_text
 
 _THUMBNAIL_SIDE = 320
@@ -65,17 +63,8 @@ class Mistake:
     text: str | None = None
 
 
-def write_mistakes(out: Path, mistakes: Sequence[Mistake], *, among: int) -> None:
-    """Write the page.
-
-    Args:
-        out: the file, which is replaced.
-        mistakes: the worst first.
-        among: rows that were looked at.
-
-    Raises:
-        ConfigError: it cannot be written.
-    """
+def mistakes_page(mistakes: Sequence[Mistake], *, among: int) -> bytes:
+    """The page of these mistakes, which come worst first and were found among so many rows."""
     rows = count_text(among, "row")
     summary = f"The model makes no mistake in {rows}."
     if mistakes:
@@ -85,11 +74,7 @@ def write_mistakes(out: Path, mistakes: Sequence[Mistake], *, among: int) -> Non
             "as you keep them."
         )
     page = f"{_HEAD}<p>{summary}</p>\n<ol>\n{''.join(map(_card, mistakes))}</ol>\n</html>\n"
-    try:
-        with atomic_write(out, private=True) as file:
-            file.write(page.encode(errors="replace"))
-    except OSError as error:
-        raise ConfigError(f"cannot write {out}: {error.strerror}") from None
+    return page.encode(errors="replace")
 
 
 def _card(mistake: Mistake) -> str:

@@ -16,7 +16,7 @@ from p2pfl.products.roster.questions_folder import QuestionsFolder
 from p2pfl.products.sums.rules.accounts import RosterLedger
 from p2pfl.products.sums.rules.archive import model_of, pack, unpack
 from p2pfl.storage.budget_file import BudgetFile
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.presence import exists
 
 log = logging.getLogger(__name__)
@@ -51,8 +51,7 @@ class LedgerFiles:
         """
         data = pack(ledger.model_dump())
         if self._copy is not None:
-            with atomic_write(self._copy, private=True) as file:
-                file.write(data)
+            write_private(self._copy, data)
         self._folder.write(LEDGER, data)
 
 

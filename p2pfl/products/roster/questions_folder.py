@@ -30,7 +30,7 @@ from p2pfl.products.sums.rules.roll_call import Standing
 from p2pfl.products.sums.rules.wording import Waiting
 from p2pfl.storage.identity import QUESTIONS, is_in_use
 from p2pfl.storage.model_file import SavedModel
-from p2pfl.support.atomic_write import TEMPORARY, atomic_write, sync_directory
+from p2pfl.support.atomic_write import TEMPORARY, sync_directory, write_private
 from p2pfl.support.files import read_bounded
 from p2pfl.support.presence import exists
 
@@ -149,7 +149,7 @@ class QuestionsFolder:
         with self._writing:
             if not self.is_open:
                 raise OSError(EBADF, "the node has stopped")
-            _write(self.path / name, data)
+            write_private(self.path / name, data)
 
     def delete(self, name: str) -> None:
         """See `Files`."""
@@ -170,7 +170,7 @@ class QuestionsFolder:
     def reply(self, request: Path, reply: Reply) -> None:
         """Answer a request; its command also notices if only the removal succeeds."""
         with suppress(OSError):
-            _write(request.with_suffix(".reply"), reply.model_dump_json().encode())
+            write_private(request.with_suffix(".reply"), reply.model_dump_json().encode())
         with suppress(OSError):
             request.unlink()
 
@@ -217,7 +217,7 @@ class QuestionsFolder:
         request = self._requests / f"{secrets.token_hex(8)}.request"
         answer = request.with_suffix(".reply")
         try:
-            _write(request, command.model_dump_json().encode())
+            write_private(request, command.model_dump_json().encode())
             while request.exists() and self.is_served():
                 threading.Event().wait(_POLL_S)
             reply = _parsed(Reply, answer)
@@ -236,11 +236,6 @@ class QuestionsFolder:
                 why = "has not replied; try again"
             raise StateError(f"the node of {self.path.parent} {why}")
         return reply
-
-
-def _write(path: Path, data: bytes) -> None:
-    with atomic_write(path, private=True) as file:
-        file.write(data)
 
 
 def _parsed[M: BaseModel](kind: type[M], path: Path) -> M | None:

@@ -15,7 +15,7 @@ from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.products.study.inviting import read_invitation
 from p2pfl.products.study.study import Study
 from p2pfl.storage.identity import default_path
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +39,6 @@ def keep_key(study: Study, key: SwarmKey) -> None:
     try:
         path = default_path(_FOLDER, study.digest)
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with atomic_write(path, private=True) as file:
-            file.write(f"{key.text}\n".encode())
+        write_private(path, f"{key.text}\n")
     except OSError, StateError:
         log.warning("the key cannot be kept for further invitations; give all sites this one")

@@ -25,7 +25,7 @@ from p2pfl.products.tables.columns.table import Column, Table
 from p2pfl.products.tables.kinds.protocol import ColumnSummary
 from p2pfl.products.tables.model.holdout import Hashes
 from p2pfl.products.tables.spec.summary import Summary
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 from p2pfl.support.records import CELL_ROWS, Record
 
@@ -110,8 +110,9 @@ class DriftWatch:
         self._baseline = baseline
         self._hashes = hashes
         try:
-            with atomic_write(self._path, private=True) as file:
-                file.write(msgpack.packb((baseline.pack(), hashes.astype("<u8").tobytes())))
+            write_private(
+                self._path, msgpack.packb((baseline.pack(), hashes.astype("<u8").tobytes()))
+            )
         except OSError as error:
             log.warning("%s is not saved: %s", self._path, error.strerror)
 

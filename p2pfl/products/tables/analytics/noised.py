@@ -31,7 +31,7 @@ from p2pfl.products.tables.model.site import Examples
 from p2pfl.products.tables.spec.spec import ClassLabel, Spec
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.storage.budget_file import BudgetFile
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 from p2pfl.support.records import Record
 
@@ -72,8 +72,7 @@ def release_once(
         log.warning("no statistics are published: %s", error)
         return None
     try:
-        with atomic_write(path, private=True) as file:
-            file.write(_Stored(ledger=budget.id, noised=noised).pack())
+        write_private(path, _Stored(ledger=budget.id, noised=noised).pack())
     except OSError as error:
         log.warning("%s is not saved, so later starts have no statistics: %s", path, error.strerror)
     return noised

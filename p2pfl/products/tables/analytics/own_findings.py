@@ -12,7 +12,7 @@ from pydantic import ValidationError
 
 from p2pfl.products.tables.analytics.findings import Findings
 from p2pfl.products.tables.analytics.sites import KnownSite
-from p2pfl.support.atomic_write import atomic_write
+from p2pfl.support.atomic_write import write_private
 from p2pfl.support.files import read_bounded
 from p2pfl.support.records import Record
 
@@ -42,8 +42,7 @@ def load_own(state_dir: Path) -> Saved | None:
 def save_own(state_dir: Path, saved: Saved) -> None:
     """Replace the file; a failure is only logged."""
     try:
-        with atomic_write(state_dir / OWN_FINDINGS, private=True) as file:
-            file.write(saved.model_dump_json().encode())
+        write_private(state_dir / OWN_FINDINGS, saved.model_dump_json())
     except OSError as error:
         log.warning("%s is not saved: %s", state_dir / OWN_FINDINGS, error.strerror)
 

@@ -6,6 +6,7 @@ import csv
 import json
 import re
 import socket
+import sys
 import zlib
 from contextlib import AsyncExitStack, suppress
 
@@ -61,6 +62,7 @@ def test_a_second_start_embeds_nothing_and_the_mistakes_show_a_wrong_label(model
     assert json_output("stats", model, "--mistakes", out)["rows"] == 41
     assert backbones.embedded == 41
     assert re.findall(r"(\w+)[/\\]([\w-]+)\.png", out.read_text())[:1] == [("red", "wrong")]
+    assert sys.platform == "win32" or out.stat().st_mode & 0o777 == 0o600
     assert "exists" in refusal("stats", model, "--mistakes", out)
     assert "image (image, by stand-in)" in output("stats", model)
 
