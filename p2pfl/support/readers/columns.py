@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from itertools import chain, compress, count, islice
-from typing import Any, Protocol, overload
+from typing import Any, overload
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,30 +28,9 @@ _PIECE_CELLS = 4096
 _SHORT_CELLS = 512
 
 
-class Piece(Protocol):
-    """Consecutive cells of a column."""
-
-    def __len__(self) -> int: ...
-
-    def text(self) -> str:
-        """The cells, joined by `BREAK`."""
-
-    def holds(self, part: str) -> bool:
-        """Whether a cell may hold this text."""
-
-    def distinct(self) -> tuple[list[str], NDArray[np.integer]]:
-        """The different cells, and for each cell its index among them."""
-
-    def floats(self, mark: str, blanks: Collection[str]) -> NDArray[np.float64] | None:
-        """The cells as plain numbers with this decimal mark, NaN for blanks; else None."""
-
-    def select(self, is_kept: NDArray[np.bool_]) -> Piece:
-        """The piece of the cells that the mask keeps."""
-
-
 @dataclass(frozen=True, slots=True)
 class JoinedPiece:
-    """A `Piece` of `count` cells in one string."""
+    """So many consecutive cells of a column, in one string."""
 
     joined: str
     count: int
@@ -99,14 +78,14 @@ class TextColumn(Sequence[str]):
     """The cells of a column, in pieces."""
 
     def __init__(self, cells: Iterable[str] = ()) -> None:
-        self._pieces: list[Piece] = []
+        self._pieces: list[JoinedPiece] = []
         self._ends: list[int] = []
         self._opened: tuple[int, list[str]] = (-1, [])
         remaining = iter(cells)
         while block := list(islice(remaining, _PIECE_CELLS)):
             self.append(JoinedPiece.of(block))
 
-    def append(self, piece: Piece) -> None:
+    def append(self, piece: JoinedPiece) -> None:
         """Add cells at the end; a few are joined to the last piece if that is short too."""
         if not len(piece):
             return
@@ -119,7 +98,7 @@ class TextColumn(Sequence[str]):
         self._pieces.append(piece)
         self._ends.append(end)
 
-    def pieces(self) -> Iterator[Piece]:
+    def pieces(self) -> Iterator[JoinedPiece]:
         """Yield all cells in order."""
         return iter(self._pieces)
 
@@ -178,7 +157,7 @@ class TextColumn(Sequence[str]):
         return self._opened[1][row - self._ends[index]]
 
 
-def _cells_of(piece: Piece) -> list[str]:
+def _cells_of(piece: JoinedPiece) -> list[str]:
     return piece.text().replace(EXACT, "").split(BREAK)
 
 
@@ -201,7 +180,7 @@ class NumberColumn(Sequence[str]):
     def __init__(self, values: NDArray[Any]) -> None:
         self.values = values
 
-    def pieces(self) -> Iterator[Piece]:
+    def pieces(self) -> Iterator[JoinedPiece]:
         """Yield all cells in order."""
         for start in range(0, len(self), _PIECE_CELLS):
             yield JoinedPiece.of(self[start : start + _PIECE_CELLS])

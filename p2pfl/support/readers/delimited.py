@@ -1,7 +1,7 @@
 """Reads CSV with any of the usual separators (RFC 4180, and what spreadsheets make of it).
 
-The first chunk decides the separator. Later chunks of regular rows are split at once, by pyarrow
-if it is installed and the file is large; all others go through the `csv` module.
+The first chunk decides the separator. Later chunks of regular rows are split at once; all
+others go through the `csv` module.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Collection, Iterator, Sequence
-from importlib.util import find_spec
 from itertools import repeat
 
 from p2pfl.errors import ConfigError
@@ -35,11 +34,7 @@ LINE_MAX = 2**24
 _HEAD_MAX = 2**22
 """Characters among which the header is looked for."""
 
-_BATCH_MIN = 2**21
-_BATCH_MAX = 2**24
-"""Characters that go to pyarrow at once; wider rows need more for its calls to pay."""
 
-_ARROW_PAYS_CELLS = 5_000_000
 _DECLARATION = re.compile(r'"?sep=([^\w"\n])"?[^\w\n]*\n', re.IGNORECASE)
 _END = "\uffff"
 """A last line, which shows whether a quote was still open before it."""
@@ -71,8 +66,6 @@ def read_csv(file: Readable, expected: Expected, encoding: str | None = None) ->
         name = (SEPARATORS | _RARE_SEPARATORS).get(separator, f"'{separator}'")
         grid.notes.insert(0, f"cells are separated by {name}")
     grid.encoding = reader.encoding
-    if len(grid.row_numbers) * len(grid.header) > _ARROW_PAYS_CELLS and not find_spec("pyarrow"):
-        grid.notes.append("pip install pyarrow makes reading a file of this size faster")
     return grid
 
 
@@ -122,34 +115,11 @@ def _add_chunks(
 ) -> None:
     """Add each chunk in the fastest way that its rows allow."""
     is_splittable = separator != " " and builder.width > 1 and separator.isascii()
-    batch_size = min(max(_BATCH_MIN, 2**15 * builder.width), _BATCH_MAX)
-    has_arrow = find_spec("pyarrow") is not None
-    is_large = False
-    for batch in _batches(chunks, batch_size):
-        is_large = is_large or sum(map(len, batch)) >= _BATCH_MIN
-        if is_splittable and is_large and has_arrow and not records.is_open:
-            from p2pfl.support.readers.arrow import split_columns
-
-            columns = split_columns("".join(batch), separator, builder.width)
-            if columns is not None and builder.add_pieces(columns):
-                continue
-        for chunk in batch:
-            may_split = is_splittable and not records.is_open
-            pieces = _split_columns(chunk, separator, builder.width) if may_split else None
-            if pieces is None or not builder.add_pieces(pieces):
-                builder.add_rows(records.parse(chunk, builder.rows_seen))
-
-
-def _batches(chunks: Iterator[str], size: int) -> Iterator[list[str]]:
-    """Group chunks, so that each group but the last has `size` characters or more."""
-    batch = []
     for chunk in chunks:
-        batch.append(chunk)
-        if sum(map(len, batch)) >= size:
-            yield batch
-            batch = []
-    if batch:
-        yield batch
+        may_split = is_splittable and not records.is_open
+        pieces = _split_columns(chunk, separator, builder.width) if may_split else None
+        if pieces is None or not builder.add_pieces(pieces):
+            builder.add_rows(records.parse(chunk, builder.rows_seen))
 
 
 def _split_columns(chunk: str, separator: str, width: int) -> list[JoinedPiece] | None:

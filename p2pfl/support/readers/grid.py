@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pfl.errors import ConfigError
-from p2pfl.support.readers.columns import JoinedPiece, Piece, RawColumn, TextColumn
+from p2pfl.support.readers.columns import JoinedPiece, RawColumn, TextColumn
 from p2pfl.support.readers.numbers import parse_number
 
 type Row = Sequence[str]
@@ -259,7 +259,7 @@ class GridBuilder:
                 self._numbers.append(self._count)
         self._append(map(JoinedPiece.of, zip(*kept, strict=True)))
 
-    def add_pieces(self, pieces: Sequence[Piece]) -> bool:
+    def add_pieces(self, pieces: Sequence[JoinedPiece]) -> bool:
         """Add the next rows column by column, if they need no closer look.
 
         Args:
@@ -319,7 +319,7 @@ class GridBuilder:
         self._numbers.extend(range(next_row - count, next_row))
         return [[""]] * count
 
-    def _append(self, pieces: Iterable[Piece]) -> None:
+    def _append(self, pieces: Iterable[JoinedPiece]) -> None:
         self._expected.check_size(self._count - self._first, 1)
         self._expected.check_size(len(self._numbers), self.width)
         for column, piece in zip(self._columns, pieces, strict=False):

@@ -16,7 +16,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.support.readers.columns import BREAK, EXACT, JoinedPiece, NumberColumn, Piece, RawColumn
+from p2pfl.support.readers.columns import BREAK, EXACT, JoinedPiece, NumberColumn, RawColumn
 
 type Mark = Literal[".", ","]
 
@@ -193,7 +193,7 @@ class _PieceParser:
         self._blanks = blanks
         self._blanks_met: set[str] = set()
 
-    def parse(self, piece: Piece) -> NDArray[np.float64]:
+    def parse(self, piece: JoinedPiece) -> NDArray[np.float64]:
         values = self._at_once(piece)
         if values is not None and not np.isinf(values).any():
             return values
@@ -208,7 +208,7 @@ class _PieceParser:
         numbers: NDArray[np.float64] = values.take(codes)
         return numbers
 
-    def _at_once(self, piece: Piece) -> NDArray[np.float64] | None:
+    def _at_once(self, piece: JoinedPiece) -> NDArray[np.float64] | None:
         group = _OTHER[self._mark]
         if piece.holds(group):
             if _MISPLACED[group].search(text := piece.text()):

@@ -84,10 +84,7 @@ def test_each_limit_is_kept(limit):
         read(CLEAN, replace(EXPECTED, **{limit: size - 1}))
 
 
-@pytest.mark.parametrize("splitter", ["python", "pyarrow"])
-def test_later_chunks_are_read_like_the_first(monkeypatch, splitter):
-    if splitter == "pyarrow":
-        pytest.importorskip("pyarrow")
+def test_later_chunks_are_read_like_the_first(monkeypatch):
     rng = np.random.default_rng(0)
     oddities = ["", ";;", " ; ;\t", "x;city;ill", '?;"a\nb";1', '1;"a;""b""";', '; "ü";0', "2; c;1"]
     oddities += ["1.234,5;a;1", "NA;a;1", "soon;a;1", '3;5" disk;0', '4;"a" ;1', '5;a;"1\n"']
@@ -97,13 +94,8 @@ def test_later_chunks_are_read_like_the_first(monkeypatch, splitter):
     content = "\n".join(["x;city;ill", *lines])
     whole = read(content)
     monkeypatch.setattr(text, "CHUNK_BYTES", 128)
-    if splitter == "pyarrow":
-        monkeypatch.setattr(delimited, "_BATCH_MIN", 256)
-        monkeypatch.setattr(delimited, "_BATCH_MAX", 256)
     monkeypatch.setattr("p2pfl.support.readers.columns._SHORT_CELLS", 0)
     chunked = read(content)
-    kinds = {type(piece).__name__ for piece in chunked.columns[0].pieces()}
-    assert ("ArrowPiece" in kinds) == (splitter == "pyarrow")
     for is_kept in (np.ones(len(whole.row_numbers), bool), whole.row_numbers % 20 > 14):
         whole.keep(is_kept)
         chunked.keep(is_kept)
@@ -114,14 +106,6 @@ def test_later_chunks_are_read_like_the_first(monkeypatch, splitter):
         np.testing.assert_array_equal(ours.strays, theirs.strays)
         cells, codes = chunked.columns[1].distinct()
         assert [cells[code] for code in codes] == list(whole.columns[1])
-
-
-@pytest.mark.parametrize("start", ["", "c,0\n"])
-def test_pyarrow_leaves_a_blank_before_the_first_quote_of_a_row_to_python(start):
-    pytest.importorskip("pyarrow")
-    from p2pfl.support.readers.arrow import split_columns
-
-    assert split_columns(f'{start} "a",1\n', ",", 2) is None
 
 
 @pytest.mark.parametrize("separator", [",", ";", "\t"])
