@@ -16,6 +16,7 @@ from p2pfl.node.status import describe
 from p2pfl.scenario.engine.injectors import INJECTORS, fault
 from p2pfl.scenario.spec import FAULTS, FaultKind
 from p2pfl.sim.attacks import ATTACKS, Attack
+from tests.core.world import gossip_state
 from tests.node.swarm import Quadratic, virtual
 from tests.scenario.test_research import ROOT, small
 
@@ -96,8 +97,9 @@ async def test_a_failing_mixing_rule_shows_and_stops_no_node(swarm, has_mixed):
     for name in ("a1", "b2")[: 1 + has_mixed]:
         node = swarm.start(name, Quadratic(np.ones(9, np.float32)))
     await asyncio.sleep(1)
+    weighting.rule("own")(lambda meeting: 1 / 0)
     with pytest.raises(RuleError) as raised:
-        weighting.MixingRule("own", lambda meeting: 1 / 0).weight(None)
+        gossip_state(np.ones(9, np.float32), mixing_rule="own")._mixing_rule(None)
     for _ in range(3):
         node.recorder.bug("a reply", raised.value)
     status = describe(node)

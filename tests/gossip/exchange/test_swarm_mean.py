@@ -15,6 +15,7 @@ from p2pfl.learning.no_data import NoData
 from p2pfl.node import check_config
 from p2pfl.ports import Checkpoint, Response
 from p2pfl.testing import Swarm
+from tests.core.world import gossip_state
 from tests.node.swarm import NAMES, Quadratic, targets, virtual
 
 PLAIN = {"momentum": 0.0, "cycle_min_s": 0.25}
@@ -140,9 +141,11 @@ async def test_an_own_rule_sets_the_weight_and_knows_both_degrees(swarm, meeting
 
 
 @pytest.mark.parametrize("weight", [-0.1, 1.5, float("nan"), None])
-def test_a_rule_must_return_a_share(weight):
+def test_a_rule_must_return_a_share(monkeypatch, weight):
+    monkeypatch.setitem(weighting.RULES, "mine", lambda meeting: weight)
+    state = gossip_state(np.ones(4, np.float32), mixing_rule="mine")
     with pytest.raises(ConfigError, match="expected a number from 0 to 1"):
-        weighting.MixingRule("mine", lambda meeting: weight).weight(None)
+        state._mixing_rule(None)
 
 
 def test_a_rule_is_refused_where_it_would_do_nothing(meetings):
