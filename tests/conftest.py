@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, given, settings, strategies
 
 from tests import timeouts
 from tests.docs import elsewhere
-from tests.tiers import further_combinations
+from tests.tiers import further_combinations, unlisted_slow_cases
 
 # several tests run at a time, and threads of numpy that wait for a core spin; before numpy starts
 os.environ |= dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
@@ -110,12 +110,15 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem():
-    """Move the further combinations of an `each_choice` test to the extended tier."""
+    """Move to the extended tier what `each_choice` and `ci_cases` leave out."""
     made = yield
     if isinstance(made, list):
         cases = [one for one in made if not one.get_closest_marker("extended")]
         if cases and (mark := cases[0].get_closest_marker("each_choice")):
             for case in further_combinations(cases, **mark.kwargs):
+                case.add_marker(pytest.mark.extended)
+        if cases and (mark := cases[0].get_closest_marker("ci_cases")):
+            for case in unlisted_slow_cases(cases, mark.args):
                 case.add_marker(pytest.mark.extended)
     return made
 

@@ -57,6 +57,12 @@ def test_each_choice_keeps_every_value_in_ci(request, letter, number):
     assert is_in_ci == (f"{letter}{number}" in ("a1", "b2", "a0"))
 
 
+@pytest.mark.ci_cases("b")
+@pytest.mark.parametrize("letter", "ab")
+def test_ci_runs_the_cases_that_a_test_lists(request, letter):
+    assert (request.node.get_closest_marker("extended") is None) == (letter == "b")
+
+
 @needs_a_clone
 def test_the_workflow_runs_every_part():
     workflow = (ROOT / ".github/workflows/ci.yml").read_text()

@@ -32,6 +32,13 @@ def _places(cases, names):
     return [known.setdefault(one, len(known)) for one in values]
 
 
+def unlisted_slow_cases(cases, ids):
+    """Return the slow cases of a test whose ids are not among these, which must all exist."""
+    if unknown := set(ids) - {case.callspec.id for case in cases}:
+        raise ValueError(f"{cases[0].originalname} has no case {min(unknown)!r}")
+    return [one for one in cases if one.get_closest_marker("slow") and one.callspec.id not in ids]
+
+
 def seeds(*, quick=0, slow=0, extended=0, first=0):
     """Return consecutive seeds, with the given number in each tier."""
     numbers = range(first, first + quick + slow + extended)
