@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import json
 import os
 import re
 import shlex
@@ -299,6 +300,7 @@ class Session:
         short = matching(text, SHORT)
         if text.split()[1] in READING:
             self._await_result()
+            self._await_training(text.split()[2])
             self._stop(self._host(command))
         elif text.split()[1] in ("invite", "pair", "lock-out"):
             for node in self._nodes:
@@ -393,6 +395,19 @@ class Session:
             assert found is not None, f"{node.command}:\n{node.stdout}"
             models.add(found[1])
         assert len(models) <= 1, models
+
+    def _await_training(self, name: str) -> None:
+        """Wait until the running node with this state directory, if any, has a trained model."""
+        until = time.monotonic() + TIMEOUT_S
+        for node in self._nodes:
+            if f"--state-dir {name} " not in f"{node.command.text} ":
+                continue
+            self._await(node)
+            while True:
+                asked = self._popen(node.host, f"p2pfl status {name} --json", subprocess.PIPE, None)
+                if json.loads(asked.communicate(timeout=TIMEOUT_S)[0])["age"]:
+                    break
+                assert time.monotonic() < until, f"{node.command} does not train:\n{node.stdout}"
 
     def _finish(self, node: Node) -> None:
         self._await(node, "00:00:00  training at 3 sites ...")
