@@ -140,7 +140,8 @@ def test_real_nodes_get_the_rule_and_return_their_figures_and_models():
     assert "flow" not in trace.outcomes
     assert np.nanmax(trace.metrics["rows"]) == 40
     assert np.isfinite(trace.loss).any()
-    assert not np.array_equal(trace.models["n1"]["bias"], trace.models["n2"]["bias"])
+    assert trace.distance[-1] > 0  # of their own models; in a long run both serve one `best`
+    assert [trace.models[name]["bias"].any() for name in trace.names] == [True, True]
     ids = [json.loads(Path(f"run/{n}/identity.json").read_text())["node"] for n in trace.names]
     assert ids == sorted(ids)
 
