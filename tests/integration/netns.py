@@ -21,6 +21,7 @@ process that made it was killed: the next `Lan` sweeps what dead processes left.
 
 from __future__ import annotations
 
+import ctypes
 import functools
 import itertools
 import os
@@ -40,6 +41,8 @@ PREFIX = "p2pfl-lan"
 BURST = "64kb"
 """tbf's bucket: one whole segment as the kernel hands it over (GSO)."""
 STOP_S = 30.0
+
+_MS_REC, _MS_SLAVE = 0x4000, 0x80000
 
 _numbers = itertools.count()
 
@@ -66,6 +69,20 @@ def needs_netns[Test: Callable[..., Any]](test: Test) -> Test:
     """Mark a test (or a class) that makes a `Lan`: skipped, with the reason, where it cannot."""
     reason = missing()
     return pytest.mark.netns(pytest.mark.skipif(reason is not None, reason=str(reason))(test))
+
+
+def move_to(namespace: str) -> None:
+    """Do what `ip netns exec` does, to this process, which must have one thread.
+
+    A sysfs shows the interfaces of the network that it was mounted in, so the process gets its own.
+    """
+    with Path("/run/netns", namespace).open("rb") as network:
+        os.setns(network, os.CLONE_NEWNET)
+    os.unshare(os.CLONE_NEWNS)
+    mount = ctypes.CDLL(None, use_errno=True).mount
+    for target, kind, flags in (b"/", None, _MS_REC | _MS_SLAVE), (b"/sys", b"sysfs", 0):
+        if mount(b"none", target, kind, ctypes.c_ulong(flags), None):
+            raise OSError(ctypes.get_errno(), "cannot mount", target)
 
 
 class Lan:
@@ -118,6 +135,10 @@ class Lan:
     def address6(self, host: int) -> str:
         """The host's IPv6 address."""
         return str(IPv6Address(f"fd77:{self._number % 256:x}::{host + 1:x}"))
+
+    def namespace(self, host: int) -> str:
+        """The name of the host's network namespace."""
+        return self._host(host)
 
     def command(self, host: int, argv: Sequence[str]) -> list[str]:
         """The same command line, run on the host; for `asyncio.create_subprocess_exec`."""

@@ -13,7 +13,7 @@ What a test waits for is a condition with a bound, never a period; and however a
 test ends, its processes end first. None of them may ever print a traceback.
 
 To import p2pfl takes two seconds of a processor, most of such a test. So commands are forked from a
-process that has done it; those on hosts of a `Lan`, and those of `PROGRAM`, begin from nothing.
+process that has done it; only those that a test runs by `PROGRAM` itself begin from nothing.
 """
 
 from __future__ import annotations
@@ -29,15 +29,18 @@ import signal
 import ssl
 import subprocess
 import sys
+import threading
 import time
 import warnings
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from multiprocessing import forkserver
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any, TypeVar
+from unittest.mock import patch
 from urllib.error import URLError
 from urllib.request import urlopen
 
@@ -48,7 +51,7 @@ from p2pfl.scenario.process_engine.guard import Guard
 from p2pfl.storage.identity import JOURNAL
 from p2pfl.storage.journal import events
 from p2pfl.storage.state_files import local_address
-from tests.integration.netns import Lan
+from tests.integration.netns import Lan, move_to
 
 PATIENCE_S = 90.0
 """How long anything may take on a busy machine; what is awaited usually comes within seconds."""
@@ -64,8 +67,10 @@ _CLONE_NEWNET = 0x40000000
 Status = Mapping[str, Any]
 E = TypeVar("E", bound=Event)
 
-_WARM = multiprocessing.get_context("forkserver")
-_WARM.set_forkserver_preload(["__main__", __name__, "p2pfl.build", "p2pfl.cli.node"])
+_SERVER = forkserver.ForkServer()
+"""Not the one of `multiprocessing`, which a node in this process tells to import torch instead."""
+_SERVER.set_forkserver_preload(["__main__", __name__, "p2pfl.build", "p2pfl.cli.node", "zeroconf"])
+_FORKING = threading.Lock()
 
 
 class Forked:
@@ -75,12 +80,17 @@ class Forked:
         arguments: of the command.
         out, errors: files that it appends to.
         group: the process group that it joins; 0 begins one.
+        namespace: that of a host of a `Lan`, if it is to run there.
     """
 
-    def __init__(self, arguments: Sequence[str], out: Path, errors: Path, group: int = 0) -> None:
-        given = arguments, str(out), str(errors), group, os.environ.get("XDG_STATE_HOME")
-        self._process = _WARM.Process(target=_run, args=given)
-        self._process.start()
+    def __init__(
+        self, arguments: Sequence[str], out: Path, errors: Path, group: int = 0, namespace: str = ""
+    ) -> None:
+        given = arguments, str(out), str(errors), group, namespace, dict(os.environ)
+        self._process = multiprocessing.get_context("forkserver").Process(target=_run, args=given)
+        connect = _SERVER.connect_to_new_process
+        with _FORKING, patch.object(forkserver, "connect_to_new_process", connect):
+            self._process.start()
         assert self._process.pid is not None
         self.pid = self._process.pid
 
@@ -103,14 +113,23 @@ class Forked:
         self.send_signal(signal.SIGKILL)
 
 
-def _run(arguments: Sequence[str], out: str, errors: str, group: int, states: str | None) -> None:
+def _run(
+    arguments: Sequence[str],
+    out: str,
+    errors: str,
+    group: int,
+    namespace: str,
+    environment: Mapping[str, str],
+) -> None:
     from p2pfl.cli import main
 
-    if states is not None:  # the server still has those of the test that began it
-        os.environ["XDG_STATE_HOME"] = states
+    os.environ.clear()  # the server still has that of the test that began it
+    os.environ.update(environment)
     os.setpgid(0, group)
     for number, path in ((1, out), (2, errors)):
         os.dup2(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), number)
+    if namespace:
+        move_to(namespace)
     warnings.simplefilter("error")
     main(list(arguments))
 
@@ -127,7 +146,15 @@ class NodeProcess:
         tls: the client context that its status is fetched with, in place of one with its own key.
     """
 
-    def __init__(self, name: str, command: list[str], folder: Path, guard: Guard) -> None:
+    def __init__(
+        self,
+        name: str,
+        command: list[str],
+        folder: Path,
+        guard: Guard,
+        lan: Lan | None = None,
+        host: int = 0,
+    ) -> None:
         self.name = name
         self.state_dir = folder / name
         self.address = self.id = ""
@@ -137,6 +164,7 @@ class NodeProcess:
         self._command = command
         self._out, self._errors = folder / f"{name}.out", folder / f"{name}.err"
         self._guard = guard
+        self._lan, self._host = lan, host
         self._process: subprocess.Popen[bytes] | Forked | None = None
         self._poller: ThreadPoolExecutor | None = None
         self._output_offset = 0
@@ -152,8 +180,10 @@ class NodeProcess:
         command = [*self._command, *options]
         if out is None and tuple(command[: len(PROGRAM)]) == PROGRAM:
             arguments = command[len(PROGRAM) :]
-            self._process = Forked(arguments, self._out, self._errors, self._guard.group)
+            namespace = self._lan.namespace(self._host) if self._lan else ""
+            self._process = Forked(arguments, self._out, self._errors, self._guard.group, namespace)
         else:
+            command = self._lan.command(self._host, command) if self._lan else command
             with self._out.open("ab") as output, self._errors.open("ab") as errors:
                 self._process = self._guard.start(command, out=out or output, errors=errors)
         self._close_poller()
@@ -332,9 +362,7 @@ class Nodes:
         who = ("--swarm", swarm or self.swarm, "--name", name)
         state = ("--state-dir", str(self._folder / name))
         command = [*program, "-v", "node", task, *who, *state, *where, *options]
-        if lan is not None:
-            command = lan.command(host, command)
-        node = NodeProcess(name, command, self._folder, self._guard)
+        node = NodeProcess(name, command, self._folder, self._guard, lan, host)
         node.tls = observer.client_context() if observer else None
         self._nodes.append(node)
         return node
