@@ -48,7 +48,7 @@ def test_a_cell_replaces_its_own_rule_but_no_built_in_one(rules):
 
     run("of-a-cell", 1)
     run("of-a-cell", 0.25)
-    assert rules["of-a-cell"].function(None) == 0.25
+    assert rules["of-a-cell"](None) == 0.25
     with pytest.raises(ValueError, match="already"):
         run("hinge", 1)
 
