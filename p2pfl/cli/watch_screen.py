@@ -21,7 +21,7 @@ from textual.binding import Binding, BindingType
 from textual.containers import Vertical, VerticalScroll
 from textual.reactive import reactive
 from textual.widget import Widget
-from textual.widgets import DataTable, Footer, HelpPanel, Input, Sparkline, Static
+from textual.widgets import DataTable, Footer, HelpPanel, Sparkline, Static
 
 from p2pfl.cli.watch_view import Snapshot, View, clock
 from p2pfl.dashboard.view import FIELDS
@@ -63,7 +63,6 @@ Nodes, Plot, Sparkline, #happened, #merged {
 }
 Nodes { height: auto; max-height: 45vh; }
 Sparkline { height: 3; }
-#filter { display: none; height: 1; border: none; }
 .-wide #below {
     layout: horizontal;
     height: 1fr;
@@ -180,12 +179,7 @@ class WatchApp(App[None]):
         Binding("q", "quit", "quit"),
         Binding("ctrl+c", "quit", "quit", show=False, priority=True),
         Binding("question_mark", "explain", "help"),
-        Binding("s", "sort(1)", "sort"),
-        Binding("S", "sort(-1)", "sort by the column before", show=False),
-        Binding("r", "reverse", "reverse"),
-        # priority, so that letters typed right after it do not trigger other bindings
-        Binding("slash", "filter", "filter", priority=True),
-        Binding("escape", "unfilter", "all nodes", show=False),
+        Binding("escape", "hide_help_panel", show=False),
         Binding("d", "toggle_dark", "dark or light", show=False),
     ]
 
@@ -194,7 +188,6 @@ class WatchApp(App[None]):
         self._snapshots = snapshots
         self._newest: asyncio.Queue[Snapshot] = asyncio.Queue(1)
         self._view: View | None = None
-        self._sorted_by, self._is_reversed = 0, False
 
     def compose(self) -> ComposeResult:
         """Create the header, the panes and the footer."""
@@ -211,7 +204,6 @@ class WatchApp(App[None]):
                         with VerticalScroll(id=name) as pane:
                             pane.border_title = title
                             yield Static()
-        yield Input(id="filter", placeholder="part of a row")
         yield Footer()
 
     def on_mount(self) -> None:
@@ -264,21 +256,10 @@ class WatchApp(App[None]):
             known = ", ".join(f"{edge:g}" for edge in edges if edge is not None)
             stale.border_title = f"exchanges by staleness, from {known} cycles"
             self._view = view
-            self._refresh_table()
-        self.query_one("#head", Static).update(text)
-
-    def _refresh_table(self) -> None:
-        """Fill the table as it is sorted and filtered now."""
-        view = self._view
-        if view is not None:
-            by, wanted = self._sorted_by % len(view.fields), self.query_one(Input).value
-            shown = view.rows(by, is_reversed=self._is_reversed, wanted=wanted, limit=ROWS_MAX)
-            table = self.query_one(Nodes)
+            table, shown = self.query_one(Nodes), view.rows(ROWS_MAX)
             table.fill(view, shown)
-            order = "descending" if self._is_reversed else "ascending"
-            table.border_title = (
-                f"{len(shown)} of {len(view.states)} nodes, {view.fields[by].title} {order}"
-            )
+            table.border_title = f"{len(shown)} of {len(view.states)} nodes"
+        self.query_one("#head", Static).update(text)
 
     def on_data_table_row_highlighted(self) -> None:
         """Draw the accuracy; the curve of the marked node stands out."""
@@ -297,47 +278,6 @@ class WatchApp(App[None]):
         self.query_one("#accuracy", Plot).curves = curves
 
     # --- keys ------------------------------------------------------------------------------------
-
-    def check_action(self, action: str, parameters: tuple[object, ...]) -> bool:
-        """Treat a slash as text while the filter input has the focus."""
-        return not (action == "filter" and isinstance(self.focused, Input))
-
-    def action_sort(self, step: int) -> None:
-        """Sort by another column."""
-        self._sorted_by += step
-        self._refresh_table()
-
-    def action_reverse(self) -> None:
-        """Sort the other way round."""
-        self._is_reversed = not self._is_reversed
-        self._refresh_table()
-
-    def on_data_table_header_selected(self, event: DataTable.HeaderSelected) -> None:
-        """Sort by the column that was clicked on; the same again: the other way round."""
-        self._is_reversed = event.column_index == self._sorted_by and not self._is_reversed
-        self._sorted_by = event.column_index
-        self._refresh_table()
-
-    def action_filter(self) -> None:
-        """Show and focus the filter input."""
-        box = self.query_one(Input)
-        box.display = True
-        self.screen.set_focus(box)
-
-    def action_unfilter(self) -> None:
-        """Clear the filter and hide the help."""
-        box = self.query_one(Input)
-        box.value, box.display = "", False
-        self.query_one(Nodes).focus()
-        self.action_hide_help_panel()
-
-    def on_input_changed(self) -> None:
-        """Filter while the user types."""
-        self._refresh_table()
-
-    def on_input_submitted(self) -> None:
-        """Return the focus to the table."""
-        self.query_one(Nodes).focus()
 
     def action_explain(self) -> None:
         """Show what keys and columns mean, or hide it."""

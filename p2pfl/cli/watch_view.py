@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import islice
 from typing import Any, NamedTuple
 
 from rich.cells import cell_len, set_cell_size
@@ -156,33 +155,16 @@ class View:
         node = node or self.node
         return self._labels.get(node) or printable(node[:8])
 
-    def rows(
-        self,
-        by: int = 0,
-        *,
-        is_reversed: bool = False,
-        wanted: str = "",
-        limit: int | None = None,
-    ) -> dict[str, list[str]]:
-        """Return each node's formatted row by id, sorted by one column.
-
-        Args:
-            by: index of the sort column.
-            is_reversed: sort descending. Nodes without a value, or only heard of, are always last.
-            wanted: text that a row must contain, ignoring case.
-            limit: maximum number of rows; None: all.
-        """
-        known = [node for node, row in self._values.items() if row[by] is not None]
-        known.sort(key=lambda node: self._values[node][by], reverse=is_reversed)
-        known += [node for node, row in self._values.items() if row[by] is None]
-        known.sort(key=lambda node: self.states[node] == HEARD_OF)
-        formats = [field.format for field in self.fields]
-        texts = (
-            (node, list(map(format_value, self._values[node], formats, strict=False)))
-            for node in known
+    def rows(self, limit: int | None = None) -> dict[str, list[str]]:
+        """Return formatted rows by id, sorted by name; nodes that were only heard of are last."""
+        nodes = sorted(
+            self._values, key=lambda one: (self.states[one] == HEARD_OF, self.label(one))
         )
-        found = (one for one in texts if wanted.lower() in " ".join(one[1]).lower())
-        return dict(islice(found, limit))
+        formats = [field.format for field in self.fields]
+        return {
+            node: list(map(format_value, self._values[node], formats, strict=False))
+            for node in nodes[:limit]
+        }
 
     def line(self) -> str:
         """Format a one-line summary."""

@@ -378,12 +378,10 @@ async def test_watch_is_interactive_on_a_terminal_and_restores_it(tmp_path: Path
         assert "swarm 'kitchen'  12 nodes: 12 training" in seen
         assert "training paused until 07:00" in seen
         assert "here before" not in seen
-        await tmux.type("/", "emil")
-        await tmux.until(lambda seen: "1 of 12 nodes" in seen)
         await tmux("resize-window", "-x", "160", "-y", "50")
         await tmux.until(lambda seen: "latest exchanges" in seen)
-        await tmux.type("Escape")
-        await tmux.until(lambda seen: "12 of 12 nodes" in seen)
+        await tmux("resize-window", "-x", "80", "-y", "24")
+        await tmux.until(lambda seen: "q quit" in seen and "latest exchanges" not in seen)
         await tmux.type("q")
         seen = await tmux.until(lambda seen: re.search(r"exit code \d", seen, re.M))
         assert "here before" in seen

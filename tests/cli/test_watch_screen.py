@@ -9,12 +9,11 @@ from typing import Any
 import pytest
 from rich.cells import cell_len
 from textual.pilot import Pilot
-from textual.widgets import Input
 
 from p2pfl.cli.watch import Snapshot
 from p2pfl.cli.watch_screen import ROWS_MAX, Nodes, Plot, WatchApp
 from p2pfl.cli.watch_view import View
-from tests.cli.watch_server import heard_of, id_of, node_row, view
+from tests.cli.watch_server import id_of, node_row, view
 
 pytestmark = pytest.mark.slow
 
@@ -26,11 +25,6 @@ PANES = ("nodes", "accuracy", "distance", "happened", "merged")
 def text(app: WatchApp) -> str:
     """What is on the screen."""
     return "\n".join(strip.text for strip in app.screen._compositor.render_strips())
-
-
-def names(app: WatchApp) -> list[str]:
-    table = app.query_one(Nodes)
-    return [str(table.get_row_at(row)[0]) for row in range(table.row_count)]
 
 
 @asynccontextmanager
@@ -112,30 +106,6 @@ async def test_the_screen_follows_the_size_of_the_terminal_and_tab_shows_each_pa
         assert {"nodes", "happened", "merged"} <= seen
 
 
-async def test_the_table_is_sorted_by_each_column_either_way_and_filtered() -> None:
-    nodes = [node_row(one, loss=one / 10) for one in (1, 2, 0)]
-    async with shown(view(0, nodes=[*heard_of(1), *nodes])) as (app, pilot):
-        table = app.query_one(Nodes)
-        assert names(app) == ["anna", "boris", "chloe", "a-000"]
-        await pilot.press("s", "s", "s", "s", "r")
-        assert names(app) == ["chloe", "boris", "anna", "a-000"]
-        assert "loss" in str(table.border_title)
-        await pilot.press("S", "S", "S", "S", "S")
-        assert "id descending" in str(table.border_title)
-        await pilot.click(Nodes, offset=(2, 1))
-        assert names(app) == ["anna", "boris", "chloe", "a-000"]
-
-        await pilot.press("slash", *"qr")
-        assert app.is_running
-        assert names(app) == []
-        await pilot.press("backspace", "backspace", *"CHLOE", "enter")
-        assert names(app) == ["chloe"]
-        assert isinstance(app.focused, Nodes)
-        await pilot.press("escape")
-        assert len(names(app)) == 4
-        assert not app.query_one(Input).display
-
-
 async def test_the_cursor_stays_on_its_node_and_its_curve_stands_out() -> None:
     count = ROWS_MAX + 100
     async with shown(view(0, count), size=USUAL) as (app, pilot):
@@ -175,12 +145,12 @@ async def test_the_help_explains_keys_and_columns() -> None:
     async with shown(view(0)) as (app, pilot):
         await pilot.press("question_mark")
         await until(pilot, lambda: "own model" in text(app))
-        assert "reverse" in text(app)
+        assert "dark or light" in text(app)
         await pilot.press("question_mark")
         await until(pilot, lambda: "own model" not in text(app))
 
 
-@pytest.mark.parametrize("keys", [["ctrl+c"], ["slash", "x", "ctrl+c"], ["tab", "q"]])
+@pytest.mark.parametrize("keys", [["ctrl+c"], ["tab", "q"]])
 async def test_quitting_works_with_any_focus(keys: list[str]) -> None:
     async with shown(view(0)) as (app, pilot):
         await pilot.press(*keys)

@@ -16,9 +16,8 @@ def parsed_view(count: int = 3, **changes: Any) -> View:
     return View(json.loads(json.dumps(view(0, count) | changes)))
 
 
-def names(found: View, column: str, **options: Any) -> list[str]:
-    by = [field.key for field in found.fields].index(column)
-    return [row[0] for row in found.rows(by, **options).values()]
+def names(found: View, limit: int | None = None) -> list[str]:
+    return [row[0] for row in found.rows(limit).values()]
 
 
 @pytest.mark.parametrize(("serves", "is_passed_over"), [("best", True), ("mean", False)])
@@ -55,27 +54,17 @@ def test_the_plain_table_shows_the_whole_view() -> None:
         assert part in text, text
 
 
-def test_rows_sort_by_every_column_with_missing_values_last() -> None:
-    found = parsed_view(
-        nodes=[node_row(0, loss=0.2), node_row(1, loss=None), node_row(2, loss=0.1), *heard_of(1)]
-    )
-    assert names(found, "loss") == ["chloe", "anna", "boris", "a-000"]
-    assert names(found, "loss", is_reversed=True) == ["anna", "chloe", "boris", "a-000"]
-    assert names(found, "loss", limit=2) == ["chloe", "anna"]
-    assert {len(names(found, field.key)) for field in found.fields} == {4}
-
-
-def test_rows_are_filtered_by_any_cell() -> None:
-    found = parsed_view(nodes=[node_row(0), node_row(1, state="suspect")])
-    for wanted in ("BORIS", id_of(1), "127.0.0.1:4001", "suspect"):
-        assert names(found, "name", wanted=wanted) == ["boris"]
+def test_rows_are_sorted_by_name_with_nodes_that_were_only_heard_of_last() -> None:
+    found = parsed_view(nodes=[*heard_of(1), node_row(0), node_row(2), node_row(1)])
+    assert names(found) == ["anna", "boris", "chloe", "a-000"]
+    assert names(found, limit=2) == ["anna", "boris"]
 
 
 def test_equal_names_are_told_apart() -> None:
     found = parsed_view(
         nodes=[node_row(0, name="pi"), node_row(1, name="pi"), node_row(2, name=None)]
     )
-    assert names(found, "node") == [f"pi ({id_of(0)[:6]})", f"pi ({id_of(1)[:6]})", id_of(2)[:8]]
+    assert names(found) == [id_of(2)[:8], f"pi ({id_of(0)[:6]})", f"pi ({id_of(1)[:6]})"]
 
 
 def test_a_line_counts_rumoured_members_and_needs_no_estimates() -> None:
@@ -102,9 +91,7 @@ def test_any_view_is_printable_or_rejected(
 
 
 def test_control_characters_are_replaced_and_other_formats_rejected() -> None:
-    assert names(parsed_view(nodes=[node_row(0, name="a\x1b[2Jb\u202ec\n")]), "name") == [
-        "a?[2Jb?c?"
-    ]
+    assert names(parsed_view(nodes=[node_row(0, name="a\x1b[2Jb\u202ec\n")])) == ["a?[2Jb?c?"]
     with pytest.raises(ValueError, match="expected 1"):
         parsed_view(format=2)
 
