@@ -7,7 +7,7 @@ import p2pfl
 from p2pfl.epochs.rules.network.link import IDLE_S
 from p2pfl.testing import Swarm
 from tests.loop.epochs import Script, add_host, have_one_result, play
-from tests.loop.programs import Loops
+from tests.loop.programs import Loops, join
 from tests.tiers import extended_case
 
 pytestmark = pytest.mark.slow
@@ -64,3 +64,20 @@ def test_members_that_wait_at_a_host_begin_with_the_last_one(starts):
     assert have_one_result(*scripts)
     steps = [len(one.seen) for one in scripts]
     assert max(steps) - min(steps) <= 3
+
+
+def test_members_with_different_first_weights_begin_behind_a_host_with_the_lowest_id():
+    def script(first):
+        weights = np.full(5, first, np.float32)
+        with join(weights, wait_minutes=0.5) as swarm:
+            for _ in swarm.steps(5, wait_for=2):
+                weights = swarm.mix(weights)
+        return swarm.result().tolist()
+
+    loops = Loops(seed=4)
+    loops.host("a"), loops.host("b")
+    loops.world.loop.call_at(0.1, add_host(loops))
+    assert min(loops.world.hosts, key=loops.world.id_of).name == "host"
+    a, b = loops.together(a=lambda: script(1), b=lambda: script(2))
+    assert a == b
+    assert a in ([1] * 5, [2] * 5)

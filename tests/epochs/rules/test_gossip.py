@@ -1,6 +1,6 @@
 """Members that hold the same updates hold the same bits, and all come to hold the same."""
 
-from itertools import combinations, pairwise
+from itertools import combinations, pairwise, permutations
 
 import numpy as np
 import pytest
@@ -10,6 +10,7 @@ from p2pfl.epochs.rules.model.products import MatrixPlace
 from p2pfl.epochs.rules.model.records import pack
 from p2pfl.epochs.rules.model.snapshot import PIECE_VALUES
 from p2pfl.epochs.rules.network import lag
+from p2pfl.epochs.rules.network.gossip import UpdateSpreader
 from p2pfl.epochs.rules.network.link import unpack_message
 from p2pfl.errors import WireError
 from tests.epochs.rules.swarm import Member, state_of, talk
@@ -184,6 +185,28 @@ def test_a_few_steps_from_new_weights_do_not_replace_the_model_of_an_earlier_run
     for _ in range(6):
         talk(trained, fresh, 0)
     assert np.array_equal(fresh.replica.weights, first_weights(1))
+
+
+@pytest.mark.parametrize("ids", list(permutations(range(3))))
+def test_first_weights_of_equal_rank_settle_along_a_line_whatever_the_ids(ids):
+    members = [Member(number, first_weights(place)) for place, number in enumerate(ids)]
+    highest = max(one.replica.origin for one in members)
+    for a, b in list(pairwise(members)) * 12:
+        talk(a, b, 0)
+    assert {one.replica.origin for one in members} == {highest}
+
+
+@pytest.mark.parametrize("seeds", list(permutations(range(3))))
+@pytest.mark.parametrize("older", range(3))
+def test_beside_a_member_that_breaks_ties_by_ids_all_do(seeds, older):
+    class ByIds(UpdateSpreader):
+        _ties_by_origin = False
+
+    members = [Member(number, first_weights(seed)) for number, seed in enumerate(seeds)]
+    members[older].gossip.__class__ = ByIds
+    for a, b in list(combinations(members, 2)) * 12:
+        talk(a, b, 0)
+    assert len({one.replica.origin for one in members}) == 1
 
 
 def test_a_spoilt_piece_of_a_snapshot_is_refused():

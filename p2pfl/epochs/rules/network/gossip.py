@@ -214,6 +214,7 @@ class UpdateSpreader:
             seats=seats,
             asks=facts.asks,
             answers=link.said.asks,
+            ties_by_origin=int(self._ties_by_origin),
             remedies=self.remedies.value,
         )
         link.is_one_way = calls != link.said.calls
@@ -475,14 +476,14 @@ class UpdateSpreader:
         return gives_way(self.replica, link, is_coming, loses_ties=self._loses_ties(peer))
 
     def _loses_ties(self, peer: str) -> bool:
-        """By ids, a host may take two members' first weights in turn for ever.
-
-        The origins avoid that, but only in rounds are all nodes new enough to go by them.
-        """
+        """By ids, a host may take two members' first weights in turn for ever."""
         ours, theirs = self.replica.origin, self.links[peer].said.origin
-        if ours != theirs and any(one.is_in_rounds for one in self.roster.seats.values()):
-            return ours < theirs
-        return self._me < peer
+        return ours < theirs if ours != theirs and self._ties_by_origin else self._me < peer
+
+    @property
+    def _ties_by_origin(self) -> bool:
+        """All follow a node that goes by ids, since under two rules a pair may never agree."""
+        return all(one.said.ties_by_origin for one in self.links.values() if self._is_in_run(one))
 
     def _is_coming(self, stream: Stream, now: float) -> bool:
         held = self.log.counts.get(stream, 0)

@@ -80,7 +80,7 @@ class Message(NamedTuple):
         asks: the keys of the members whose updates it may need from the receiver.
         answers: the receiver's `asks`, as far as the sender has heard them.
         is_failing: its latest call to the receiver has failed.
-        unused: keeps the place of the field after it.
+        ties_by_origin: 1 if the origins decide between equal ranks; 0 if the ids do, as in 0.19.
         remedies: the bits of its `Remedies`.
     """
 
@@ -104,7 +104,7 @@ class Message(NamedTuple):
     asks: _Keys = ()
     answers: _Keys = ()
     is_failing: Annotated[bool, flag] = False
-    unused: Annotated[int, count_to(7)] = 0
+    ties_by_origin: Annotated[int, count_to(7)] = 0
     remedies: Annotated[int, count_to(15)] = 0
 
 
