@@ -13,7 +13,7 @@ from p2pfl.errors import ConfigError, LockstepError, RunError
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, join
-from tests.loop.rounds import RATE, Point, assert_one_model, loop, near
+from tests.loop.rounds import RATE, Point, assert_one_model, loop, near, start_host_without_data
 
 EAST = [1.0, 0.0]
 NORTH = [0.0, 1.0]
@@ -90,6 +90,38 @@ def test_a_further_loop_is_refused_and_changes_no_bit(loops, stray):
     assert_one_model(outcomes)
     assert outcomes[0].seal.is_complete
     assert outcomes[0].weights.tobytes() == Loops().together(**members)[0].weights.tobytes()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_relay", [False, True])
+@pytest.mark.parametrize("stray", ["breaks", "runs twice"])
+def test_a_script_that_waits_for_nobody_trains_apart_from_rounds(caplog, stray, has_relay):
+    def by_steps():
+        model = Point()
+        with join(model, torch.optim.SGD(model.parameters())) as swarm:
+            for step in swarm.steps(60):
+                model.w.data -= 0.01
+                swarm.step()
+                sleep(0.1)
+                if stray == "breaks" and step == 50:
+                    break
+        return model.w.tolist()
+
+    def strays():
+        return [by_steps() for _ in range(2 if stray == "runs twice" else 1)]
+
+    loops = Loops()
+    if has_relay:
+        for name in "abc":
+            loops.host(name).site = name
+        loops.world.loop.call_at(0.1, start_host_without_data, loops)
+    slowly = {"model": Slope, "after_step": lambda *_: sleep(1.5), "wait_minutes": 0.5}
+    a, b, c = loops.together(a=loop(EAST, **slowly), b=loop(NORTH, **slowly), c=later(10, strays))
+    assert_one_model([a, b])
+    assert a.seal.is_complete and a.signers == ["a", "b"]
+    assert a.model.w.tolist() == near([20 * RATE] * 2)
+    assert max(c[0]) < 0
+    assert "this run goes on without a, b, since only a, b has joined with members=" in caplog.text
 
 
 @pytest.mark.slow

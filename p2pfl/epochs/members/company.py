@@ -109,6 +109,8 @@ class RunCompany:
         self._namesakes = Namesakes(member.seat, node.peers, is_resumed=self._is_resumed)
         self._known_since: dict[str, int] = {}
         self._told: set[str] = set()
+        is_member = sealing.ledger.is_member
+        sealing.ledger.is_member = lambda peer: is_member(peer) and not self._trains_beside(peer)
 
     def observe(self) -> Findings:
         """Follow the roster and the membership."""
@@ -193,12 +195,10 @@ class RunCompany:
         )
 
     def _is_present(self, seat: Seat) -> bool:
-        node = self._node
-        if seat.node == node.id:
+        if seat.node == self._node.id:
             return True
-        is_current = node.peers.incarnation_of(seat.node) <= seat.incarnation
         is_member = self._sealing.ledger.is_member(seat.node)
-        return is_current and is_member and not self._is_elsewhere(seat.node)
+        return is_member and not (self._has_restarted(seat) or self._is_elsewhere(seat.node))
 
     def _is_elsewhere(self, peer: str) -> bool:
         """Whether a member is known to go on without this node, or this node without it."""
@@ -252,13 +252,29 @@ class RunCompany:
         )
 
     def _of_other_kind(self) -> str:
-        """Either all members go in rounds, or none; one that has trained stays in its run."""
-        progress, own = self._member.progress, self._member.seat.is_in_rounds
-        others = [one for one in progress.others.values() if one.seat.is_in_rounds != own]
-        if progress.own.batches or not others:
+        """Either all members go in rounds, or none; one that has begun stays in its run."""
+        others = map(Work, self._member.gossip.of_other_kind.values())
+        if not (names := _names(one for one in others if not self._has_restarted(one.seat))):
             return ""
-        who = "this member" if own else _names(others)
-        return f"only {who} has joined with members=; give that to all members, or to none"
+        who = "this member" if self._member.seat.is_in_rounds else names
+        text = f"only {who} has joined with members=; give that to all members, or to none"
+        if self.course.has_begun or self._is_resumed:
+            self._node.progress.warn_once(f"this run goes on without {names}, since {text}")
+            return ""
+        return text
+
+    def _trains_beside(self, peer: str) -> bool:
+        """Whether a peer is in a run of the other kind, so that its end is not this run's."""
+        if self._member.seat.is_in_rounds and self.course.has_begun:  # no relay tells its seat
+            ledger = self._sealing.ledger
+            stated = None if peer in self.members else ledger.statements.get(peer)
+            # a relay may have followed it into its next run
+            return stated is not None and (stated.has_data or stated.run > ledger.own.run)
+        seat = self._member.gossip.of_other_kind.get(peer)
+        return seat is not None and not self._has_restarted(seat)
+
+    def _has_restarted(self, seat: Seat) -> bool:
+        return self._node.peers.incarnation_of(seat.node) > seat.incarnation
 
     def _one_too_many(self) -> str:
         """A further member would change the result of rounds that are under way."""

@@ -308,7 +308,7 @@ class Links:
         """Take a message; say what is wrong with it, if anything is."""
         node = self._node
         try:
-            message = unpack_message(payload.data.data)
+            message = self._gossip.screened(sender, unpack_message(payload.data.data))
             self._before_message(sender, message)
             link = self._gossip.link_to(sender, node.clock())
             link.is_recovering = node.state.times.of(sender).is_recovering

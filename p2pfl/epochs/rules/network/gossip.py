@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.parameters import Vector
 from p2pfl.epochs.rules.model.common import fits
 from p2pfl.epochs.rules.model.log import UpdateLog
@@ -43,7 +44,7 @@ from p2pfl.epochs.rules.network.source import best_source, can_finish, gives_way
 from p2pfl.epochs.rules.network.window import OVERLAP
 from p2pfl.epochs.rules.plan.progress import STARTS_PER_INCARNATION
 from p2pfl.epochs.rules.plan.remedies import Remedies
-from p2pfl.epochs.rules.plan.seats import Seats, SeatTable, heir_of
+from p2pfl.epochs.rules.plan.seats import MEMBERS_MAX, Seat, Seats, SeatTable, heir_of
 from p2pfl.errors import WireError
 from p2pfl.results.trainers import key_of
 
@@ -80,6 +81,7 @@ class UpdateSpreader:
         offered: the snapshot that it gives; set it when `needs_snapshot`.
         is_throttled: its own limits ask all neighbours to hold their updates back.
         remedies: all flags that it has set or heard in this run.
+        of_other_kind: the seats that `screened` has kept out, by id.
     """
 
     def __init__(
@@ -107,6 +109,7 @@ class UpdateSpreader:
         self.offered: CommonSnapshot | None = None
         self.is_throttled = False
         self.remedies = Remedies.NONE
+        self.of_other_kind: dict[str, Seat] = {}
         self._me = me
         self._incarnation = incarnation
         self._room = room
@@ -198,8 +201,9 @@ class UpdateSpreader:
         direct = self._direct(now)
         self._asks = self._members_to_ask_about(direct)
         link.told = facts = self._urgent_facts(peer, link, now)
-        if facts is None:
-            return head
+        if facts is None:  # a host shows a member of the other kind why it is not served
+            is_refused = peer in self.of_other_kind and any(self.live_links(now))
+            return head._replace(seats=tuple(self.roster.seats.values())) if is_refused else head
         seats = self._seats_for(link)
         authors = {self._key, key_of(peer), *facts.asks, *link.said.asks}
         message = head._replace(
@@ -307,6 +311,22 @@ class UpdateSpreader:
         return message._replace(given=wanted, pieces=offered.read(wanted, most_bytes))
 
     # --- what it hears ---------------------------------------------------------------------------
+
+    def screened(self, peer: str, message: Message) -> Message:
+        """Return only the head of a message if one side goes in rounds, and the other does not.
+
+        Their rosters then stay different, so each of their messages has seats.
+        """
+        if not (message.seats and (seats := self.roster.seats)):
+            return message
+        kind = (seats.get(self._key) or next(iter(seats.values()))).is_in_rounds
+        # a member's own seat decides, since its checkpoint may have others that are out of date
+        theirs = [one for one in message.seats if one.node == peer] or message.seats
+        if any(one.is_in_rounds == kind for one in theirs):
+            return message
+        for seat in theirs:
+            put_bounded(self.of_other_kind, seat.node, seat, MEMBERS_MAX)
+        return Message(message.incarnation, message.number, message.start, message.calls)
 
     def on_message(self, peer: str, message: Message, now: float) -> set[str]:
         """Take a neighbour's message; return the keys of the authors of its new updates.
