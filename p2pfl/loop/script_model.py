@@ -1,10 +1,7 @@
 """Knows which weights are in the script's model, and what must be put back before it trains on.
 
-    from    by                          to
-    OWN     show                        SHOWN
-    SHOWN   put_back, keep_if_loaded    OWN
-    any     load_common                 COMMON
-    any     on_step, discard_changes    OWN
+`show` sets the script's own weights aside, and `put_back` or `on_step` returns them. They are given
+up by `load_common` and `discard_changes`, and by `keep_if_loaded` if the script has loaded others.
 
 Gossip and runs by epochs decide which model to show, and when. Together they keep the contract in
 docs/training-loop.md, "What the node writes into your model".
@@ -14,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from enum import Enum, auto
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -28,17 +24,6 @@ from p2pfl.support.pages import page_out
 
 if TYPE_CHECKING:
     from p2pfl.learning.pytorch.weights import ModuleWeights
-
-
-class Holds(Enum):
-    """What the node has last given the script, which may have written over it since."""
-
-    OWN = auto()
-    """The weights that it trains, wherever `Sharing` lets its next step begin."""
-    COMMON = auto()
-    """The model of all members, to keep: the result of a run."""
-    SHOWN = auto()
-    """A model to evaluate or save, while its own weights are set aside."""
 
 
 class Aside(NamedTuple):
@@ -58,6 +43,7 @@ class ScriptModel:
     """A model that is changed in place, as a torch module is; it belongs to the script's thread.
 
     Attributes:
+        is_showing: the script holds a model to evaluate or save, and its own is set aside.
         shown: the model last shown, until the next step; a report after `mixed` is still of it.
         at_meeting: the own weights as of the latest meeting, until the next step.
         keeps_edits: what is written into the shown parameters counts, as from a trainer's hooks.
@@ -67,7 +53,7 @@ class ScriptModel:
     """
 
     def __init__(self, given: Any, learner: LoopLearner, node: Node) -> None:
-        self.holds = Holds.OWN
+        self.is_showing = False
         self.shown: Checkpoint | None = None
         self.at_meeting: Aside | None = None
         self.keeps_edits = self.is_outdated = self.is_final = False
@@ -118,7 +104,7 @@ class ScriptModel:
         """
         self.shown = kept
         self._aside = set_aside() if set_aside else None
-        self.holds = Holds.SHOWN  # first, so that an interrupted write is put back too
+        self.is_showing = True  # first, so that an interrupted write is put back too
         if not (self._aside and self._aside.is_swapped):
             self._weights.write(kept.weights)
         if is_earlier:
@@ -138,25 +124,24 @@ class ScriptModel:
             with self._weights.keeping_writes():
                 self._learner.load(self._node.state)
             self.edits = before
-        if self.holds is Holds.SHOWN:
+        if self.is_showing:
             self._write_own()
-            self._hold(Holds.OWN)
+            self._stop_showing()
         self.redo_edits()
 
     def on_step(self) -> None:
         """Go back to the own weights, and forget all models that were shown."""
         self.put_back()
-        self.holds = Holds.OWN
         self.shown = self.at_meeting = self._synced = None
 
     def load_common(self, common: Vector) -> None:
         """Write the common model."""
-        self._hold(Holds.COMMON)
+        self._stop_showing()
         self._weights.write(common)
 
     def discard_changes(self) -> None:
         """Give up all that is set aside, and reset the local values; the caller loads the rest."""
-        self._hold(Holds.OWN)
+        self._stop_showing()
         self.at_meeting, self.edits = None, {}
         self._learner.restore_local()
 
@@ -166,7 +151,7 @@ class ScriptModel:
             return False
         self.at_meeting = self.at_meeting or self._aside
         if is_loaded := self._weights.differs_from(self.shown.weights):
-            self._hold(Holds.OWN)
+            self._stop_showing()
         return is_loaded
 
     @contextmanager
@@ -178,13 +163,13 @@ class ScriptModel:
         """
         with self._weights.undoing() if puts_back else nullcontext():
             if own is not None:
-                self.holds, self._aside = Holds.SHOWN, own
+                self.is_showing, self._aside = True, own
                 self._weights.on_shown()  # the buffers of a loaded file go with its weights
                 self.put_back()
             yield
 
-    def _hold(self, holds: Holds) -> None:
-        self.holds, self._aside, self.keeps_edits = holds, None, False
+    def _stop_showing(self) -> None:
+        self.is_showing, self._aside, self.keeps_edits = False, None, False
         self._edits_before = None
 
     def _write_own(self) -> None:
@@ -261,7 +246,7 @@ class ScriptArrays(ScriptModel):
         """Return that model as new arrays."""
         if self.is_final:
             return super().show(kept, is_earlier=is_earlier)
-        self.holds, self.shown = Holds.SHOWN, kept
+        self.is_showing, self.shown = True, kept
         return self._arrays.tree(kept.weights)
 
     def _write_own(self) -> None:

@@ -9,7 +9,7 @@ from p2pfl.core.weights import Cause, Weights
 from p2pfl.errors import ConfigError
 from p2pfl.loop.background.arrays import ArrayWeights
 from p2pfl.loop.background.learner import LoopLearner
-from p2pfl.loop.script_model import Holds, script_model
+from p2pfl.loop.script_model import script_model
 from p2pfl.ports import MODEL
 
 
@@ -32,7 +32,7 @@ def owner_of(given, weights, node):
 def seen(model):
     held = model.held()
     values = held if isinstance(held, dict) else held.state_dict()
-    return model.holds, values["w"].item(), values["local"].item()
+    return model.is_showing, values["w"].item(), values["local"].item()
 
 
 @pytest.fixture
@@ -72,18 +72,18 @@ def show(model, value=7):
 def test_the_own_weights_come_back_from_their_copy_or_the_node(module, node, is_copied, is_earlier):
     set_aside = module.copy_aside if is_copied else None
     module.show(kept(7, has_mean=not is_earlier), set_aside, is_earlier=is_earlier)
-    assert seen(module) == (Holds.SHOWN, 7, 70 if is_earlier else 10)
+    assert seen(module) == (True, 7, 70 if is_earlier else 10)
     node.state.weights.writable()[:] = 2
     module.put_back()
-    assert seen(module) == (Holds.OWN, 1 if is_copied else 2, 10)
+    assert seen(module) == (False, 1 if is_copied else 2, 10)
     module.held().w.data.fill_(3)
     module.put_back()
-    assert seen(module) == (Holds.OWN, 3, 10)
+    assert seen(module) == (False, 3, 10)
 
 
 def test_a_model_that_was_swapped_in_on_its_device_is_not_written_again(module):
     module.show(kept(7), lambda: module.copy_aside()._replace(is_swapped=True), is_earlier=False)
-    assert seen(module) == (Holds.SHOWN, 1, 10)
+    assert seen(module) == (True, 1, 10)
 
 
 def test_an_interrupted_show_is_put_back(module, node, monkeypatch):
@@ -96,7 +96,7 @@ def test_an_interrupted_show_is_put_back(module, node, monkeypatch):
         with pytest.raises(KeyboardInterrupt):
             module.show(kept(7), is_earlier=False)
     module.put_back()
-    assert seen(module) == (Holds.OWN, 1, 10)
+    assert seen(module) == (False, 1, 10)
 
 
 @pytest.mark.parametrize("keeps_edits", [False, True])
@@ -106,7 +106,7 @@ def test_writes_to_shown_buffers_stay_and_those_to_parameters_only_if_asked(modu
     given.w.data += 2
     given.local += 1
     module.put_back()
-    assert seen(module) == (Holds.OWN, 3 if keeps_edits else 1, 11)
+    assert seen(module) == (False, 3 if keeps_edits else 1, 11)
     assert not module.keeps_edits
 
 
@@ -117,13 +117,13 @@ def test_edits_are_set_aside_from_the_nodes_weights_and_come_back_once(module, n
     module.show(kept(7), is_earlier=False)
     module.put_back()
     module.on_step()
-    assert seen(module) == (Holds.OWN, 2.5, 10)
+    assert seen(module) == (False, 2.5, 10)
 
 
 def test_a_step_ends_the_showing(model):
     show(model)
     model.on_step()
-    assert seen(model) == (Holds.OWN, 1, 10)
+    assert seen(model) == (False, 1, 10)
 
 
 def test_a_report_is_of_the_shown_model_until_the_next_step(model):
@@ -141,9 +141,9 @@ def test_the_common_model_stays_and_a_step_makes_it_the_own(model, was_shown):
         show(model)
     model.load_common(vector(5))
     model.put_back()
-    assert seen(model) == (Holds.COMMON, 5, 10)
+    assert seen(model) == (False, 5, 10)
     model.on_step()
-    assert seen(model) == (Holds.OWN, 5, 10)
+    assert seen(model) == (False, 5, 10)
 
 
 def test_nothing_comes_back_after_changes_were_discarded(module, node):
@@ -153,7 +153,7 @@ def test_nothing_comes_back_after_changes_were_discarded(module, node):
     module.keep_if_loaded()
     module.discard_changes()
     module.put_back()
-    assert seen(module) == (Holds.OWN, 7, 10)
+    assert seen(module) == (False, 7, 10)
     assert module.at_meeting is None
 
 
@@ -161,7 +161,7 @@ def test_a_meeting_without_a_load_is_put_back_and_forgotten_with_the_next_step(m
     show(module)
     assert not module.keep_if_loaded()
     module.put_back()
-    assert seen(module) == (Holds.OWN, 1, 10)
+    assert seen(module) == (False, 1, 10)
     assert not module.at_meeting.differs()
     module.on_step()
     assert module.at_meeting is None
@@ -175,9 +175,9 @@ def test_files_loaded_in_meetings_stay_but_give_way_for_the_last_updates(module,
         given.local.fill_(90)
         assert module.keep_if_loaded()
         module.put_back()
-        assert seen(module) == (Holds.OWN, value, 90)
+        assert seen(module) == (False, value, 90)
     with module.unloaded(module.at_meeting, puts_back=puts_back):
-        assert seen(module) == (Holds.OWN, 1, 10)
+        assert seen(module) == (False, 1, 10)
     assert seen(module)[1:] == ((9, 90) if puts_back else (1, 10))
 
 
@@ -196,9 +196,9 @@ def test_arrays_are_shown_beside_the_own_until_gossip_is_closed(arrays, node, is
     arrays.is_final = is_final
     node.state.weights.replace(vector(2), 0, Cause.CATCH_UP)
     assert arrays.sync({})["w"] == 2
-    assert seen(arrays) == (Holds.OWN, 2 if is_final else 1, 10)
+    assert seen(arrays) == (False, 2 if is_final else 1, 10)
     assert show(arrays)["w"] == 7
-    assert seen(arrays) == (Holds.SHOWN, 7 if is_final else 1, 10)
+    assert seen(arrays) == (True, 7 if is_final else 1, 10)
     assert not arrays.keep_if_loaded()
 
 

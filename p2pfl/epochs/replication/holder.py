@@ -204,13 +204,10 @@ class Holder:
         node = self._node
         self.gossip.refuse_download(node.clock())
         node.recorder.counters.count_peer_fault(source, f"its snapshot {flaw}")
-        text = (
+        node.progress.warn_once(
             f"the model of {node.peers.peer(source).name} {flaw}, so this node does not take it; "
             "start that member again without its state directory"
         )
-        if text not in node.progress.warnings:
-            node.progress.warnings.append(text)
-            log.warning("%s", text)
 
     def _on_added(self, change: Change) -> None:
         """Take note of an update that was added; a host has no further use for it."""

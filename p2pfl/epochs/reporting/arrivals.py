@@ -66,5 +66,4 @@ class Arrivals:
             text := self._member.pace.capacity.warning(len(self._member.present))
         ):
             self._crowded = text
-            self._node.progress.warnings.append(text)
-            log.warning("%s", text)
+            self._node.progress.warn_once(text)

@@ -51,9 +51,6 @@ class ArrayWeights:
         if self._private:
             self.summary += f"; local: {', '.join(self._private)}"
 
-    def __getitem__(self, name: str) -> NDArray[Any]:
-        return self._arrays[name]
-
     def take(self, tree: Any) -> None:
         """Take the loop's present weights.
 

@@ -214,8 +214,8 @@ class LoopLearner(Learner):
         self._steps += steps
         rate = self._rate()
         self.schedule.on_steps(steps, rate)
-        if loss is not None:
-            self._loss = kept_loss(loss)
+        if loss is not None:  # a tensor is copied, since a CUDA graph overwrites it
+            self._loss = loss.detach().clone() if hasattr(loss, "detach") else loss
         return rate
 
     def advance(
@@ -425,11 +425,6 @@ def as_list(optimizer: Any) -> list[Any]:
     if isinstance(optimizer, list | tuple):
         return list(optimizer)
     return [] if optimizer is None else [optimizer]
-
-
-def kept_loss(loss: Any) -> Any:
-    """Return a loss to read later; a tensor is copied, since a CUDA graph overwrites it."""
-    return loss.detach().clone() if hasattr(loss, "detach") else loss
 
 
 def _has_nan(array: NDArray[Any]) -> bool:

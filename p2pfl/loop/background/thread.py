@@ -25,7 +25,6 @@ from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.results.keeper import Keeper
 from p2pfl.runtime.privacy import Spending
 from p2pfl.runtime.stop import stop_reason
-from p2pfl.support.spool import tell
 from p2pfl.support.text import printable
 
 T = TypeVar("T")
@@ -65,7 +64,7 @@ class NodeThread:
         learner: LoopLearner,
         watch: Callable[[Node], None],
         *,
-        quiet: bool = True,
+        quiet: bool,
     ) -> None:
         self._watch = watch
         self._quiet = quiet
@@ -161,8 +160,9 @@ class NodeThread:
     async def _attend(self, node: Node) -> None:
         attendance = Attendance()
         for watches in itertools.count(1):
-            if not self._quiet and watches % round(POLL_S / WATCH_S) == 0:
-                _tell(attendance.changes(member_status.rows(node), node.clock()), self._print)
+            is_due = not self._quiet and watches % round(POLL_S / WATCH_S) == 0
+            if is_due and (news := attendance.changes(member_status.rows(node), node.clock())):
+                self._print(f"p2pfl: {printable(news)}")
             self._learner.has_peers = node.peers.has_partner()
             self._learner.has_met_peers |= self._learner.has_peers or node.state.mixes > 0
             self.is_finished |= _is_met(self.until, node)
@@ -170,11 +170,6 @@ class NodeThread:
                 await asyncio.sleep(WATCH_S)
             finally:
                 self._watch(node)
-
-
-def _tell(news: str, print_line: Callable[[str], object] = tell) -> None:
-    if news:
-        print_line(f"p2pfl: {printable(news)}")
 
 
 def _is_met(until: StopConfig, node: Node) -> bool:

@@ -21,7 +21,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import LOAD_S, SYNC_TIMEOUT_S, WATCH_S, NodeThread
 from p2pfl.loop.gossip.norms import LoopNorms
 from p2pfl.loop.protocol import Checked, CloseCause, Loop
-from p2pfl.loop.script_model import Holds, ScriptModel
+from p2pfl.loop.script_model import ScriptModel
 from p2pfl.node.config_checks import idle_in_gossip
 from p2pfl.ports import Checkpoint, Evaluation
 from p2pfl.support.spool import tell
@@ -84,7 +84,7 @@ class GossipLoop(Loop):
 
     @property
     def _shown(self) -> Checkpoint | None:
-        return self._model.shown if self._model.holds is Holds.SHOWN else None
+        return self._model.shown if self._model.is_showing else None
 
     @property
     def has_shared_result(self) -> bool:

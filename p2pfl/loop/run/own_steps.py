@@ -22,7 +22,7 @@ from p2pfl.loop.background.learner import LoopLearner
 from p2pfl.loop.background.thread import LOAD_S, NodeThread
 from p2pfl.loop.run.lent_weights import LentWeights
 from p2pfl.loop.run.met_models import MetModels
-from p2pfl.loop.script_model import Aside, Holds, ScriptModel
+from p2pfl.loop.script_model import Aside, ScriptModel
 from p2pfl.ports import Checkpoint, Evaluation
 
 if TYPE_CHECKING:
@@ -256,7 +256,7 @@ class OwnSteps:
 
     def has_loaded(self) -> bool:
         """Whether the program has put the model of an earlier meeting in place of its own."""
-        return self.model.holds is not Holds.SHOWN and self._met.is_loaded()
+        return not self.model.is_showing and self._met.is_loaded()
 
     def follow_load(self) -> None:
         """Call before the program trains on: a model that it has loaded becomes the common one."""
@@ -298,7 +298,7 @@ class OwnSteps:
 
     def after_meeting(self) -> None:
         """Undo `show_met`, unless the program has loaded other weights, as it could alone."""
-        if self.model.holds is Holds.SHOWN:
+        if self.model.is_showing:
             if self.model.keep_if_loaded():
                 self.on_edit()
             self.put_back()
