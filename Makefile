@@ -148,7 +148,7 @@ test-windows: $(WINE)/.installed  ## the same tests on Windows's Python under Wi
 		$(or $(ARGS),-n $(WORKERS) --dist worksteal -m 'not slow' $(WITHOUT_TORCH)); first=$$?; \
 		$(if $(ARGS),,tests/windows/offline.sh $(BIN)/pytest tests/windows &&) exit $$first
 
-test-extended:  ## before a release, one to four hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python, Windows
+test-extended:  ## before a release, two to five hours of CPU: all scenarios, JAX, Keras, pretrained models, the newest Python, Windows
 	@# a part that fails does not hide the others
 	@$(MAKE) --no-print-directory --keep-going test-newest test-windows test-extended-pinned
 

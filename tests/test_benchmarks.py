@@ -68,13 +68,13 @@ def test_a_difference_is_paired_by_seed(load):
     assert math.isnan(difference([1, math.inf], [1, 2])[0])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_board_shows_what_a_rule_gains(command):
     (rows,) = command("board disjoint-sgd --without stages --seeds 10")["boards"].values()
     assert next(row for row in rows if row["figure"] == "early accuracy")["difference"] > 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_real_model_is_set_beside_its_references(load, monkeypatch):
     board, models = load("board"), load("_real.models")
     short = models.RECIPES["recommender"]._replace(steps=40)
@@ -97,7 +97,7 @@ def test_ddp_equals_fedavg_after_every_step_of_plain_sgd(load, blobs, monkeypatc
     assert references.ddp_by_speed(case, 10)["seconds"] == pytest.approx(ddp["seconds"] / 2)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_recipe_gains_from_its_swarm_and_no_run_is_paid_twice(command, blobs, tmp_path):
     (first,) = command("recipes disjoint --quick --runners alone")["disjoint"]
     alone, swarm = command("recipes disjoint --quick --runners alone epochs")["disjoint"]
@@ -181,7 +181,7 @@ def test_niid_bench_gives_each_device_so_many_classes_and_leaves_none_out(load, 
     assert shares.sum(0) == pytest.approx(1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_runners_of_skew_have_the_same_batches_and_fedavg_the_swarms_bytes(
     command, load, monkeypatch
 ):
@@ -263,7 +263,7 @@ def test_a_weak_member_is_compared_with_a_dead_one_and_with_plain_gossip(
     assert (stalls["script"], stalls["gain"], stalls["own gain"]) == (0, 0, -15)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("stall_s", [0, 0.6])
 def test_a_drawn_weak_member_starves_or_stalls_and_the_swarm_learns(load, stall_s):
     if not load("_race.course").DEBIAN_DATA.exists():
@@ -276,7 +276,7 @@ def test_a_drawn_weak_member_starves_or_stalls_and_the_swarm_learns(load, stall_
     assert all(accuracy > 40 for accuracy in figures.values())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_drawn_network_with_batchnorm_learns_from_cameras(load):
     if not load("_race.course").DEBIAN_DATA.exists():
         pytest.skip("needs Debian's dataset-fashion-mnist")
@@ -285,7 +285,7 @@ def test_a_drawn_network_with_batchnorm_learns_from_cameras(load):
     assert norms.with_norms(norms.NormDraw(swarm, "cameras", 0.1, 0), 1, [])["accuracy"] > 30
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_drawn_absence_runs_with_classes_of_each_devices_own(load, monkeypatch):
     if not load("_race.course").DEBIAN_DATA.exists():
         pytest.skip("needs Debian's dataset-fashion-mnist")
@@ -312,7 +312,7 @@ def test_the_sides_of_a_call_take_turns_and_are_compared_within_each(load, monke
     assert (new["cpu_s"], new["cpu ratio"]) == (5, None)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_call_is_timed_on_the_given_package_and_only_if_it_works(load, tmp_path):
     (tmp_path / "p2pfl.py").write_text("raise SystemExit('this package is broken')")
     calls, ours = load("calls"), BENCHMARKS.parent
@@ -345,7 +345,7 @@ def test_gossips_share_is_its_time_to_the_best_score_of_flowers_best_settings(lo
     assert [row["share"] for row in rows] == [None, None, "0.25", "never"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_netns
 def test_real_nodes_race_and_their_figures_are_kept(tmp_path):
     results = tmp_path / "results.jsonl"

@@ -214,7 +214,7 @@ JSON = st.recursive(
 NAMES = st.sampled_from([*NodeConfig.model_fields, *GossipConfig.model_fields, "x"])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(st.dictionaries(NAMES | KEYS, JSON | st.dictionaries(NAMES | KEYS, JSON)))
 def test_any_input_gives_a_configuration_or_a_config_error(values):
     try:

@@ -72,6 +72,7 @@ def tiny_gpt():
     return GPT2LMHeadModel(GPT2Config(**size, bos_token_id=1, eos_token_id=1))
 
 
+@pytest.mark.extended
 def test_a_resnet_is_exported_as_good_as_it_was_shown(tmp_path):
     task = example("resnet")
     shown, test = run(task.path, tmp_path, 6), task.test_data()
@@ -80,6 +81,7 @@ def test_a_resnet_is_exported_as_good_as_it_was_shown(tmp_path):
     assert shown.accuracy > 0.3
 
 
+@pytest.mark.extended
 def test_a_language_model_is_measured_on_the_next_character(tmp_path):
     task = example("keyboard_gpt")
     shown, ids = run(task.path, tmp_path, 3), torch.tensor(task.test_data()["labels"])
@@ -149,6 +151,7 @@ def test_a_pipeline_loads_an_adapter_with_a_new_head_on_a_bfloat16_base(tmp_path
     assert [one["label"] for one in found] == ["sign", "vowel", "digit"]
 
 
+@pytest.mark.extended
 def test_a_private_norm_is_exported_and_mine_runs_the_task_only_if_allowed(tmp_path):
     task = example("tumours")
     shown, (x, y) = run(task.path, tmp_path, 6), task.test_data()
@@ -168,6 +171,7 @@ def test_mine_is_fitted_to_the_nodes_shard(tmp_path):
         assert 0.18 < everybody.evaluate(everybody.layout.flatten(arrays)).accuracy < 0.25
 
 
+@pytest.mark.ci_cases("tumours--0.93", "wear_sklearn-r2-0.8")
 @pytest.mark.parametrize(
     ("name", "figure", "least"),
     [("tumours", "", 0.93), ("fraud_table", "recall", 0.6), ("wear_sklearn", "r2", 0.8)],
@@ -193,6 +197,7 @@ def test_the_classes_of_a_label_encoder_are_compared(tmp_path):
     assert made.layout.facts == {"classes": "cat, dog"}
 
 
+@pytest.mark.extended
 def test_the_example_loop_learns(tmp_path, capsys):
     runpy.run_path(str(EXAMPLES / "own_loop.py"))["train"]("01", 50, state_dir=tmp_path, **LOCAL)
     assert float(capsys.readouterr().out.split()[-1]) == pytest.approx(0.2, abs=0.01)
@@ -236,6 +241,7 @@ def test_hugging_faces_trainer_joins(tmp_path):
     check_callback(tmp_path, tiny_gpt, SwarmCallback, fit)
 
 
+@pytest.mark.extended
 def test_lightnings_trainer_joins(tmp_path):
     warnings.filterwarnings("ignore", module="lightning")  # advice on workers, and its deprecations
     import lightning

@@ -48,6 +48,7 @@ NEIGHBOURS = {
 }
 
 
+@pytest.mark.ci_cases("traps a convnet")
 @pytest.mark.slow
 @pytest.mark.parametrize("neighbour", NEIGHBOURS)
 def test_a_neighbour_reads_images_and_with_privacy_none(neighbour, tmp_path):
@@ -83,7 +84,7 @@ def test_a_neighbour_reads_images_from_updates_and_with_privacy_none(tmp_path):
     assert twin.records_read > 20
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_task_by_epochs_spends_its_whole_budget_despite_a_crash(tmp_path):
     (task := tmp_path / "task.py").write_text(BY_EPOCHS)
     node = {"privacy": {"epsilon": 3, "steps": 20}}
@@ -99,7 +100,7 @@ def test_a_task_by_epochs_spends_its_whole_budget_despite_a_crash(tmp_path):
     assert not any("partial" in note or "hours" in note for note in nodes.trace.notes)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_example_learns_images_at_epsilon_3():
     node = {"privacy": {"epsilon": 3, "steps": 40, "hours": 0}}
     nodes = Swarm(str(EXAMPLES / "private_images.py"), 4, partition="iid", node=node)
@@ -137,7 +138,7 @@ def test_peek_shows_what_is_read_and_never_says_safe(task, message, tmp_path, ca
     assert (tmp_path / "a.png").exists() == (task == "digits-numpy")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_the_budget_waits_for_members_lasts_its_hours_and_ends_for_all_together(swarm):
     plan = PrivacyConfig(epsilon=3, steps=30, hours=0.05)

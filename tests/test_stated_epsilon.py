@@ -101,6 +101,7 @@ class Site:
         assert self.spent() - 1e-4 <= epsilon <= self.spent() + 0.0101
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.parametrize("seed", seeds(slow=2, extended=14))
 async def test_every_stated_epsilon_is_that_of_the_steps_taken(seed, tmp_path, monkeypatch):
     rng, site = np.random.default_rng(seed), Site(tmp_path, monkeypatch, by_epochs=seed % 2)

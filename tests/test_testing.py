@@ -38,6 +38,7 @@ def task(tmp_path: Path) -> str:
     return str(path)
 
 
+@pytest.mark.extended
 def test_the_generated_test_passes_in_a_fresh_folder_and_can_fail(tmp_path: Path) -> None:
     task = tmp_path / "my_task.py"
     assert CliRunner().invoke(cli, ["init", str(task), "--numpy"]).exit_code == 0
@@ -61,6 +62,7 @@ def test_the_fixture_accepts_a_task_in_another_folder(
     assert nodes.accuracy > 0
 
 
+@pytest.mark.extended
 def test_faults_take_effect_and_can_be_healed(task: str) -> None:
     nodes = Swarm(task, nodes=4, topology="full")
     nodes.run(1)
@@ -83,6 +85,7 @@ AVERAGING = {"name": "averaging", "size": 4}
 WHOLE = {"n1": 2, "n2": 2, "n3": 2}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("table", "event"),
     [
@@ -134,6 +137,7 @@ def test_heal_names_what_it_cannot_end(tables, words, caplog) -> None:
     assert any(words in text for text in nodes._warnings())
 
 
+@pytest.mark.extended
 def test_the_same_seed_gives_the_same_and_sampling_changes_nothing(task: str) -> None:
     looked, other, again = Swarm(task, 3, seed=1), Swarm(task, 3, seed=2), Swarm(task, 3, seed=1)
     looked.run(1)

@@ -97,7 +97,7 @@ def test_a_class_is_kept_through_restarts_and_by_a_newcomer_until_its_member_ret
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_paused_member_is_away_until_it_is_given_up(monkeypatch):
     monkeypatch.setattr(members, "GIVEN_UP_S", 3)
 
@@ -111,7 +111,7 @@ def test_a_paused_member_is_away_until_it_is_given_up(monkeypatch):
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_those_who_stay_learn_on_if_most_rows_of_all_classes_leave():
     async def story(world, a, b, c, d):
         await world.stop(c)
@@ -124,7 +124,7 @@ def test_those_who_stay_learn_on_if_most_rows_of_all_classes_leave():
     play(story, owner=np.minimum(np.arange(600) // 30, 2))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_next_run_keeps_nothing_of_a_member_that_has_withdrawn():
     async def story(world, a, b, c, d):
         await world.stop(c)
@@ -155,7 +155,7 @@ def test_a_device_that_has_lost_its_state_returns_under_its_name():
     play(story, train={"weighting": "equal"})
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("is_same_device", [True, False])
 def test_only_a_namesake_with_the_same_classes_ends_the_keeping_and_the_wait(is_same_device):
     async def story(world, a, b, c, d):
@@ -174,7 +174,7 @@ def test_only_a_namesake_with_the_same_classes_ends_the_keeping_and_the_wait(is_
     assert play(story, seal=True) == (([], []) if is_same_device else ([2], ["c"]))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_pause_ends_even_if_its_member_no_longer_states_anything(monkeypatch):
     async def story(world, a, b, c, d):
         c.node.throttle.is_held = True
@@ -189,7 +189,7 @@ def test_a_pause_ends_even_if_its_member_no_longer_states_anything(monkeypatch):
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_common_rest_is_no_absence(monkeypatch):
     monkeypatch.setattr(members, "STALLED_S", 3)
 
@@ -209,7 +209,7 @@ def test_a_common_rest_is_no_absence(monkeypatch):
     play(story, train={"weighting": "equal"})
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_without_a_cure_the_status_and_an_event_name_the_member_once_new_data_are_served():
     async def story(world, a, b, c, d):
         feed, before = EventFeed(a.node), recall(a)
@@ -230,6 +230,7 @@ def test_without_a_cure_the_status_and_an_event_name_the_member_once_new_data_ar
     assert play(story, OwnLoss(3, 3)) == [("c",), ()]
 
 
+@pytest.mark.ci_cases("keys1-told1-classes1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("keys", "told", "classes"),
@@ -266,7 +267,7 @@ def test_a_private_or_withholding_device_tells_nothing():
     assert not DeviceConfig(task="rows.csv", table={"share_stats": False}).tells_of_absences
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_while_all_are_present_the_training_is_bit_identical():
     async def story(world, a, b, c, d):
         return a.node.state.x.tobytes()
@@ -371,7 +372,7 @@ def test_a_member_is_named_if_one_of_those_who_stay_does_not_keep_its_classes(mo
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_newcomer_names_an_absent_member_although_nobody_keeps_classes():
     async def story(world, a, b, c, d):
         await world.stop(c)

@@ -60,7 +60,7 @@ def test_a_starved_members_classes_are_kept_also_over_a_restart(stall_s, run_s, 
     assert caplog.text.count("slow, at under a quarter of the usual pace: c") == 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_starved_member_is_still_waited_for_while_another_stalls_now_and_then():
     async def story(world, a, b, c, d):
         world.start(d)
@@ -104,7 +104,7 @@ def test_a_stall_of_seconds_leaves_the_served_model_as_good_as_it_was():
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_behind_a_relay_only_the_starved_member_is_slow(swarm):
     start_host(swarm, like=CORNERS[0])
@@ -122,7 +122,7 @@ async def test_behind_a_relay_only_the_starved_member_is_slow(swarm):
     assert not first.speeds.paces().slow
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_paused_node_does_not_take_a_resting_swarm_for_slow():
     async def story(world, a, b, c, d):
         a.node.throttle.is_held = True
@@ -134,7 +134,7 @@ def test_a_paused_node_does_not_take_a_resting_swarm_for_slow():
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_member_is_not_slow_for_keeping_to_its_data_plan(swarm):
     train = {"rest_s": 0, "cycle_min_s": 0.5}
@@ -147,7 +147,7 @@ async def test_a_member_is_not_slow_for_keeping_to_its_data_plan(swarm):
     assert 0 < metered.state.own_steps < free.state.own_steps / 4
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("keys", [{"stop": {"members": 3}}, {"fault_model": "byzantine"}])
 def test_nobody_is_slow_in_a_run_with_an_end_or_in_robust_mode(keys):
     async def story(world, a, b, c, d):

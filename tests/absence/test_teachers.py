@@ -49,6 +49,7 @@ def test_the_first_teacher_returns_with_the_second_member():
     play(story, owner=Y, train={"steps_max": 2})
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     "model",
     [MLP(3, 3), pytest.param(MLP(3, 260, 260, 3), marks=pytest.mark.slow)],
@@ -87,7 +88,7 @@ def test_a_restart_before_a_departure_is_noticed_teaches_from_before_it():
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_sleeper_does_not_teach_from_before_its_sleep():
     async def story(world, a, b, c, d):
         world.start(d)

@@ -177,6 +177,7 @@ async def test_an_export_behind_a_stalled_one_says_so(devices, monkeypatch):
     assert (await ask_member(anna.address, credentials, EXPORT, ""))["model"]
 
 
+@pytest.mark.extended
 async def test_a_desk_carries_no_change_of_a_thief_to_a_member(devices):
     await devices.meet("anna", "boris", "laptop", apart=True)
     await seat(devices, "anna")

@@ -144,7 +144,7 @@ async def test_a_device_keeps_the_mark_under_which_0_18_has_listed_it(devices, h
     assert files.node_origin(devices.paths["anna-2"]).device == "d" * 16
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_a_node_that_hears_of_a_later_key_stops_mixing_with_the_lost_device(devices):
     await devices.meet("anna", "laptop", apart=True)
     await devices.lock_out("anna", "laptop")

@@ -35,7 +35,7 @@ async def test_the_latest_key_of_that_swarm_is_taken_and_no_other():
     assert follower.credentials.tag == third.tag
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("first", ["anna", "laptop"])
 async def test_watch_goes_on_under_the_new_key(devices, first):
     await devices.meet("anna", "laptop")

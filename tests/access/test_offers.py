@@ -123,6 +123,7 @@ async def test_two_swarms_of_one_name_become_one_as_their_warnings_say(devices):
     await come_true(lambda: devices.sees("anna") == set(others))
 
 
+@pytest.mark.extended
 async def test_a_node_without_the_new_key_gets_in_as_its_warning_says(devices):
     await devices.meet("anna", "laptop", apart=True)
     at = "--at", devices.paths["anna"]
@@ -155,6 +156,7 @@ async def test_a_state_directory_without_its_code_goes_on_as_the_refusal_says(de
     assert await started([*words, *option]) == KEY.tag
 
 
+@pytest.mark.extended
 async def test_a_damaged_ring_is_deleted_and_the_device_paired_again(devices):
     await devices.meet("anna", "boris", apart=True)
     await devices.nodes["boris"].stop()

@@ -38,6 +38,7 @@ def accuracy(model):
     return np.mean((outputs.argmax(1) if outputs.ndim > 1 else outputs) == Y)
 
 
+@pytest.mark.ci_cases("sklearn")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["numpy", "torch", "sklearn"])
 async def test_an_empty_device_serves_the_swarms_model_and_then_trains(start, kind):
@@ -89,6 +90,7 @@ async def test_scores_follow_the_test_data(start):
         await until(lambda: node.status()["accuracy"] < 0.1)
 
 
+@pytest.mark.ci_cases("False-numpy", "True-numpy")
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["numpy", "torch"])
 @pytest.mark.parametrize("has_ids", [False, True])
@@ -173,7 +175,7 @@ async def test_the_application_sees_which_model_it_gets(start):
             node.model("newest")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_a_paused_node_takes_no_step_and_still_receives(start):
     async with start() as anna, start("ben", peers=[anna.address]) as ben:
         ben.pause()

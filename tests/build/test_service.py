@@ -96,7 +96,7 @@ async def test_a_cancelled_block_waits_for_the_last_checkpoint(
     assert newest(tmp_path / "anna").saved.is_last
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_a_node_that_is_stopped_while_it_starts_leaves_no_task_or_socket(start):
     for turns in range(16):
         async with start(mdns=True):

@@ -13,7 +13,7 @@ start = test_service.start
 WITHHOLDING = {"table": {"share_stats": False}}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_a_task_withholds_its_classes_until_it_is_told_to_share(start, monkeypatch, tmp_path):
     heard, on_packet = [], Absences.on_packet
 

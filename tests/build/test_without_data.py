@@ -70,7 +70,7 @@ async def test_the_options_of_a_site_are_ignored_or_refused(tmp_path, caplog):
     assert warning.message.endswith("ignores TASK, --epsilon")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_an_invitation_is_enough_and_torch_is_not_imported(tmp_path):
     text = Invitation("clinics", "ab" * 8, 1234).text
     program = (

@@ -71,6 +71,7 @@ def test_every_key_of_the_first_level_is_an_option_or_a_table() -> None:
     assert set(DeviceConfig.model_fields) - known == checkpoints
 
 
+@pytest.mark.ci_cases("arguments0-heavy0")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "heavy"),
@@ -178,7 +179,7 @@ LAYER = st.fixed_dictionaries({}, optional=KEYS)
 NO_OPTION = {"gossip.max_in_flight", "limits.max_peers"}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(LAYER, LAYER, LAYER)
 def test_an_option_wins_over_set_and_set_over_the_file(
     file: Mapping[str, Any], settings: Mapping[str, Any], options: Mapping[str, Any]

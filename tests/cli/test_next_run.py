@@ -49,6 +49,7 @@ def folder(first_run, tmp_path):
     return shutil.copytree(first_run, tmp_path / "site")
 
 
+@pytest.mark.ci_cases("rows2-130 records now, 100 then")
 @pytest.mark.parametrize(
     ("rows", "told"),
     [

@@ -138,7 +138,7 @@ async def test_open_starts_a_browser(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- a swarm with a key ---------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_posix
 async def test_with_the_key_the_page_is_shown_on_this_device_until_ctrl_c(
     tmp_path: Path, key_file: str
@@ -279,7 +279,7 @@ async def test_in_a_strict_swarm_prometheus_uses_the_given_certificate(
     assert_valid(config, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="prometheus is missing")
 async def test_a_real_prometheus_scrapes_a_keyed_and_a_strict_swarm(
     tmp_path: Path, key_file: str
@@ -423,7 +423,7 @@ async def test_with_a_key_the_commands_of_the_banner_can_be_pasted(
         assert shlex.split(lines["page"]) == ["p2pfl", "page", *status[1:], "--open"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_node_writes_scalars_for_tensorboard_and_says_where_its_page_is(tmp_path: Path) -> None:
     pytest.importorskip("torch", reason="torch is missing")
     pytest.importorskip("tensorboard", reason="tensorboard is missing")

@@ -127,7 +127,7 @@ def test_json_goes_to_stdout_and_progress_to_stderr(scenario: Path, tmp_path: Pa
     assert quiet.stderr == ""
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_quiet_run_reports_only_by_its_exit_code(scenario: Path, tmp_path: Path) -> None:
     quiet = ("--no-report", "--quiet", "--out")
     done = run_into(subprocess.PIPE, tmp_path, "run", scenario, *quiet, "a")
@@ -150,6 +150,7 @@ SCRIPTED: Sequence[tuple[str, ...]] = (
 """One for each way in which commands write: tables, JSON, text, and what click writes itself."""
 
 
+@pytest.mark.ci_cases("key new")
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
@@ -160,7 +161,7 @@ def test_a_full_stdout_is_a_clear_error(arguments: tuple[str, ...], scenario: Pa
     assert done.stderr == "p2pfl: standard output cannot be written: No space left on device\n"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="has no device that is always full")
 def test_a_node_survives_a_full_stdout_and_warns_once(tmp_path: Path) -> None:
     alone = ("--no-mdns", "--bind", "127.0.0.1", "--state-dir", str(tmp_path), "--minutes", "0.01")
@@ -182,6 +183,7 @@ def test_run_and_replay_restore_the_log_level(
         assert logging.getLogger("p2pfl.node").level == logging.INFO
 
 
+@pytest.mark.ci_cases("run small.toml --no-report --out out")
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", SCRIPTED, ids=" ".join)
 def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenario: Path) -> None:
@@ -197,7 +199,7 @@ def test_a_closed_pipe_ends_a_command_quietly(arguments: tuple[str, ...], scenar
 # --- tables in a pipe ----------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_table_in_a_pipe_is_neither_wrapped_nor_cut_off(scenario: Path, tmp_path: Path) -> None:
     folder = tmp_path / ("long-" * 30)
     done = p2pfl("run", scenario, "--no-report", "--out", folder)

@@ -137,6 +137,7 @@ def rows(path: Path) -> list[dict[str, str]]:
 # --- output and files ----------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_a_sweep_leaves_its_tables_and_its_picture(folder: Path) -> None:
     out = folder / "out"
     assert [(row["nodes"], row["runs"]) for row in rows(out / "table.csv")] == [
@@ -152,6 +153,7 @@ def test_a_sweep_leaves_its_tables_and_its_picture(folder: Path) -> None:
     )
 
 
+@pytest.mark.extended
 def test_finished_runs_are_reused_and_json_is_one_object(folder: Path) -> None:
     options = ("--seeds", "2", "--over", "nodes=4,8", "--json")
     printed = run_sweep(folder, *options)
@@ -177,6 +179,7 @@ def test_the_table_fits_into_the_columns_of_a_terminal(
         assert sum("2/2" in line for line in lines) == 2
 
 
+@pytest.mark.extended
 def test_strict_fails_where_an_expectation_did_not_hold(folder: Path, tmp_path: Path) -> None:
     folder = shutil.copytree(folder, tmp_path / "copy")  # other tests read its tables
     options = ("--seeds", "1", "--quiet", "--set", "expect.consensus_distance=<= 1e-12")
@@ -190,6 +193,7 @@ def test_strict_fails_where_an_expectation_did_not_hold(folder: Path, tmp_path: 
 # --- failing, killed, resumed -------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_a_failed_or_crashed_run_is_isolated_reported_and_retried(workspace: Path) -> None:
     options = ("--seeds", "2", "--over", "task=averaging,broken.py,crashing.py", "--jobs", "2")
     printed = finished(workspace, *options, code=1)
@@ -207,6 +211,7 @@ def test_a_failed_or_crashed_run_is_isolated_reported_and_retried(workspace: Pat
     assert not list(workspace.glob("out/runs/*/error.log"))
 
 
+@pytest.mark.extended
 def test_a_worker_that_starts_after_its_sweep_has_ended_exits_silently() -> None:
     code = (
         "from p2pfl.scenario.sweep.workers import Guard, _init_worker\n"
@@ -239,11 +244,13 @@ assert unlinked.wait(20)
 """
 
 
+@pytest.mark.extended
 def test_a_sweep_that_ends_while_a_queue_frees_its_semaphores_exits_silently() -> None:
     done = subprocess.run([sys.executable, "-c", LATE_FEEDER], capture_output=True, text=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.extended
 @needs_posix
 @pytest.mark.parametrize("name", ["SIGINT", "SIGKILL"])
 def test_an_interrupted_sweep_leaves_no_process_and_resumes(workspace: Path, name: str) -> None:
@@ -293,6 +300,7 @@ runpy.run_module("p2pfl", run_name="__main__")
 """
 
 
+@pytest.mark.ci_cases("again before the workers are ended")
 @pytest.mark.parametrize(
     "places",
     [

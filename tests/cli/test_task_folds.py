@@ -17,7 +17,7 @@ def test_data(): return x[held], y[held]
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_another_fold_is_refused_but_more_rows_resume(tmp_path):
     def start(held, rows=400, swarm="first", options=""):
         (tmp_path / "task.py").write_text(TASK.format(rows=rows, held=held), "utf-8")

@@ -56,7 +56,7 @@ def test_invalid_quiet_hours_are_refused_at_startup() -> None:
         load_config(None, (), {"task": "digits-numpy", "quiet_hours": ("22-7",)})
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_posix
 def test_negative_niceness_without_root_names_the_allowed_range() -> None:
     script = (
@@ -73,7 +73,7 @@ def test_negative_niceness_without_root_names_the_allowed_range() -> None:
     assert "only root may go below 0, give 0 to 19" in done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_posix
 def test_a_nice_node_is_nice_with_all_its_threads(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "p2pfl", "node", "digits-numpy", "--nice", "7", "--no-mdns"]

@@ -228,7 +228,7 @@ async def start_piped(*arguments: str) -> asyncio.subprocess.Process:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_posix
 async def test_piped_watch_prints_lines_until_interrupted() -> None:
     node = server()
@@ -366,7 +366,7 @@ async def is_clean(tmux: Tmux) -> bool:
     return await tmux("display-message", "-p", flags) == "0 1 0 0\n"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_watch_is_interactive_on_a_terminal_and_restores_it(tmp_path: Path) -> None:
     node = server(0, 12, throttled=["training paused until 07:00"])
     node.every_s = EVERY_S  # as a real node; a starved machine cannot even parse ten a second
@@ -390,7 +390,7 @@ async def test_watch_is_interactive_on_a_terminal_and_restores_it(tmp_path: Path
         assert await is_clean(tmux)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("way", ["C-c", "TERM", "HUP"])
 async def test_however_it_ends_the_terminal_is_clean(tmp_path: Path, way: str) -> None:
     async with terminal(tmp_path, 80, 24) as tmux:

@@ -53,6 +53,7 @@ async def until(pilot: Pilot[None], condition: Callable[[], object]) -> None:
         await pilot.pause(0.02)
 
 
+@pytest.mark.extended
 async def test_a_large_screen_shows_the_whole_view() -> None:
     # markup in a text is text
     nodes = [
@@ -77,6 +78,7 @@ async def test_a_large_screen_shows_the_whole_view() -> None:
         assert max(scale) == "1.00"
 
 
+@pytest.mark.extended
 async def test_a_plot_spans_the_most_distant_values_that_a_node_can_report() -> None:
     async with shown(view(0, 2)) as (app, pilot):
         points = [(0.0, 1.7e308), (60.0, -1.7e308)]
@@ -84,6 +86,7 @@ async def test_a_plot_spans_the_most_distant_values_that_a_node_can_report() -> 
         await until(pilot, lambda: "wild" in text(app))
 
 
+@pytest.mark.extended
 async def test_the_screen_follows_the_size_of_the_terminal_and_tab_shows_each_pane() -> None:
     async with shown() as (app, _):
         assert "looking for nodes" in text(app)

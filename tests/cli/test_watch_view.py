@@ -76,7 +76,7 @@ def test_a_line_counts_rumoured_members_and_needs_no_estimates() -> None:
 VALUES = st.none() | st.integers() | st.floats() | st.text() | st.lists(st.integers())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(
     st.dictionaries(st.sampled_from(sorted(node_row(0))), VALUES),
     st.dictionaries(st.sampled_from(sorted(view(0))), VALUES),

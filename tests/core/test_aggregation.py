@@ -189,6 +189,7 @@ def test_a_coordinate_rule_never_leaves_the_hull_of_the_honest(name, data, f, mo
     assert (result <= honest.max(axis=0)).all()
 
 
+@pytest.mark.ci_cases("median-False")
 @pytest.mark.slow
 @pytest.mark.parametrize("nnm", [False, True])
 @pytest.mark.parametrize("name", NAMES)
@@ -458,7 +459,7 @@ def cases() -> Iterator[tuple[np.ndarray, int]]:
         yield stack, f
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_byzfl_computes_the_same_numbers(byzfl):
     tight = {"rtol": 1e-5, "atol": 1e-5}
     for stack, f in cases():

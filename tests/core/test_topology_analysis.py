@@ -129,7 +129,7 @@ def test_one_random_exchange_contracts_as_in_section_7_invariant_2():
     assert exchange_contraction(2) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_cycle_of_draws_contracts_a_little_more_than_that_many_random_exchanges():
     """Each of 16 nodes asks 2 others, drawn anew: 32 exchanges, and nobody is left out."""
     rng, n, draws = np.random.default_rng(1), 16, 2

@@ -46,7 +46,7 @@ def test_only_newer_points_are_sent_again() -> None:
     assert decoded(curves)["nodes"]["a"] == [[1.0, 0.5, None]], "what is no number is a gap"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_thousand_curves_take_no_more_than_their_budget_and_one_no_more_than_its_own() -> None:
     curves, one = Curves(), Curves()
     for at in range(45):

@@ -13,7 +13,7 @@ from tests.products.tables.made_up import patients
 from tests.sim.sites import Sites, until
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sites_behind_nats_see_each_other_live(tmp_path, monkeypatch):
     async def at_once(function, *arguments):  # a simulated world has no threads
         return outside()(function)(*arguments)

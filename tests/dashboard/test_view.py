@@ -275,7 +275,7 @@ def test_values_are_written_by_their_format(value: object, form: str, text: str)
     assert format_value(value, form) == text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(st.floats() | st.integers() | st.none() | st.text() | st.booleans())
 def test_anything_but_a_finite_number_is_none(value: Any) -> None:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)

@@ -45,6 +45,19 @@ WITH_OWN_TEST = ("docs/extending.md", "docs/operate.md")
 RUNNABLE = [name for name in DOCUMENTS if steps(name) and name not in WITH_OWN_TEST]
 
 
+@pytest.mark.ci_cases(
+    "README.md",
+    "docs/across-sites.md",
+    "docs/first-task.md",
+    "docs/install.md",
+    "docs/predictions.md",
+    "docs/results.md",
+    "docs/scripts.md",
+    "docs/service.md",
+    "docs/testing.md",
+    "docs/training-loop.md",
+    "docs/troubleshooting.md",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "document",

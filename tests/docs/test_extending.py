@@ -71,7 +71,7 @@ def test_the_topology_rule_is_symmetric_and_connected(n: int) -> None:
         assert np.isfinite(diameter(links))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_example_fault_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with Session(PAGE, tmp_path, monkeypatch) as session:
         for step in steps(PAGE):
@@ -111,7 +111,7 @@ def test_a_document_of_the_new_kind_arrives_signed_and_an_invalid_one_is_skipped
     sites.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero() -> None:
     norms = [
         np.linalg.norm(np.mean([node.state.x for node in run.honest], axis=0))
@@ -120,7 +120,7 @@ def test_a_scenario_can_name_the_attack_and_it_pulls_honest_models_towards_zero(
     assert norms[1] < 0.8 * norms[0]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_gradient_tracking_reaches_the_common_optimum_at_a_constant_rate(
     examples: dict[str, Any],
 ) -> None:

@@ -40,7 +40,7 @@ def apply(recipe, folder):
         (folder / name).write_text(after, encoding="utf-8")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_request_that_is_added_by_the_recipe_is_answered(tmp_path):
     shutil.copytree(ROOT / "p2pfl", tmp_path / "p2pfl")
     apply((ROOT / "examples/new_request.diff").read_text(encoding="utf-8"), tmp_path)

@@ -53,6 +53,7 @@ def lacking(text):
     return [name for name in required if not isinstance(given.get(name), str | tuple | list)]
 
 
+@pytest.mark.extended
 def test_every_offer_has_its_arguments():
     assert len(offers()) > 40
     assert {where: text for text, where in offers().items() if lacking(text)} == {}

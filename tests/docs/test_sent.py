@@ -107,6 +107,7 @@ def packets(tmp_path, monkeypatch):
     return record(monkeypatch, "north")
 
 
+@pytest.mark.ci_cases("quantity", "robust task")
 @pytest.mark.slow
 @pytest.mark.parametrize("run", RUNS)
 def test_all_that_a_node_sends_has_its_words_also_on_the_screen(tmp_path, packets, run):
@@ -134,7 +135,7 @@ def test_the_manual_has_those_words():
     assert [one.in_manual for one in CLAIMS if one.in_manual not in section] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("run", [tasks, loops, RUNS["rounds"]])
 @pytest.mark.parametrize("options", [{}, EQUAL])
 def test_with_equal_weighting_no_packet_has_the_training_rows(tmp_path, packets, run, options):

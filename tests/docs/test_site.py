@@ -74,6 +74,7 @@ def pages(site: Path) -> list[Path]:
     return sorted(site.rglob("*.html"))
 
 
+@pytest.mark.extended
 def test_every_page_of_the_navigation_is_there(site: Path) -> None:
     def named(part: Any) -> Iterator[str]:
         for item in part if isinstance(part, list) else part.values():
@@ -91,6 +92,7 @@ def test_every_page_of_the_navigation_is_there(site: Path) -> None:
         assert (site / name).with_suffix(".html").is_file()
 
 
+@pytest.mark.extended
 def test_a_page_fetches_nothing_from_elsewhere(site: Path) -> None:
     for page in pages(site):
         for address in Fetched(page.read_text(encoding="utf-8")).addresses:
@@ -142,6 +144,7 @@ def test_a_link_to_a_file_that_the_site_lacks_names_the_file() -> None:
     assert made == "the licence (`LICENSE`), [gone](../GONE.md)"
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not CHROMIUM.exists(), reason=f"no {CHROMIUM}: install chromium")
 def test_search_works_from_disk_without_network_requests(site: Path) -> None:
     from playwright.sync_api import sync_playwright

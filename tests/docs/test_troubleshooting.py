@@ -52,6 +52,13 @@ def quoted(part: str) -> list[str]:
     return re.findall(r"^\| `(.+?)` \| ", part, re.M)
 
 
+@pytest.mark.ci_cases(
+    "left out ... other model",
+    "left out ... its swarm has ...",
+    "left out ... must be upgraded",
+    "left out ... seen, but ...",
+    "suspended ...",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize("text", quoted(SYMPTOMS))
 def test_quoted_status_and_error_messages_are_in_the_source(text: str) -> None:

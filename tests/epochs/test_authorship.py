@@ -58,7 +58,7 @@ def forge(monkeypatch, loops, forger, forgery):
     monkeypatch.setattr(UpdateSpreader, "message_for", message_for)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("forger", ["c", "host"])
 @pytest.mark.parametrize("forgery", [forged_update, forged_seat])
 def test_a_forgery_changes_nothing_and_counts_against_its_sender(monkeypatch, forger, forgery):
@@ -93,7 +93,7 @@ def test_a_member_cannot_answer_a_meeting_with_another_members_score(monkeypatch
     assert a.means == b.means == dict.fromkeys(range(2), mean_of("ab"))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_members_with_keys_meet_through_a_host():
     loops, _ = keyed("ab", has_host=True)
     a, b = (Meeter(name, wait_for=2, count=2) for name in "ab")
@@ -117,7 +117,7 @@ def after_steps(script, steps, action):
     return meanwhile
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("has_host", [extended_case(False), True])
 def test_a_member_that_is_revoked_at_one_node_adds_nothing_further(has_host):
     loops, (a, b, c) = keyed("abc", has_host=has_host, options={"wait_minutes": 0.1})
@@ -128,7 +128,7 @@ def test_a_member_that_is_revoked_at_one_node_adds_nothing_further(has_host):
     assert 1 < a.result[2] < 18 / 3  # three steps for the news to spread
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_revoked_member_adds_nothing_through_a_newcomer(monkeypatch):
     def on_revoked():
         revoke(loops, "b", at="a")
@@ -154,7 +154,7 @@ def test_a_revoked_member_adds_nothing_through_a_newcomer(monkeypatch):
     assert a.result[1] == pytest.approx(10 / 2, abs=1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_member_that_is_denied_at_only_one_node_is_warned_of(caplog):
     def deny():
         loops.host("a").node.trust.deny(Revocation(id_of(loops, "c"), 0, b""))

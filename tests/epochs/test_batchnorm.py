@@ -55,6 +55,7 @@ class Site:
         return self
 
 
+@pytest.mark.extended
 def test_every_barrier_has_the_weighted_mean_whoever_arrives_last():
     loops, train = Loops(signs=True), {"freeze_batchnorm": False, "weighting": "rows"}
     loops.host("c", 0.028)
@@ -66,6 +67,7 @@ def test_every_barrier_has_the_weighted_mean_whoever_arrives_last():
     assert not a.frozen
 
 
+@pytest.mark.extended
 def test_one_members_key_freezes_them_at_their_mean_and_the_model_stays_plain(capfd):
     a, b = Loops().together(a=Site("a", 0, quiet=False, train=FREEZE), b=Site("b", 10))
     assert 0.78 < len(a.frozen) / a.steps < 0.88
@@ -78,12 +80,14 @@ def test_one_members_key_freezes_them_at_their_mean_and_the_model_stays_plain(ca
     assert b"p2pfl" not in a.pickled
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("key", "is_frozen"), [("auto", False), (True, True)])
 def test_equal_statistics_are_frozen_only_if_a_member_asks_for_it(key, is_frozen):
     _, b = Loops().together(a=Site("a", 3, train={"freeze_batchnorm": key}), b=Site("b", 3))
     assert bool(b.frozen) == is_frozen
 
 
+@pytest.mark.extended
 def test_gradients_are_clipped_to_twice_their_usual_norm_only_while_frozen():
     a, norms = Site("a", 0, train=FREEZE), {True: [], False: []}
     a.norm.weight.register_hook(torch.zeros_like)
@@ -95,6 +99,7 @@ def test_gradients_are_clipped_to_twice_their_usual_norm_only_while_frozen():
     assert (set(norms[True]), set(norms[False])) == ({0.5}, {1.0})
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_key", [True, False])
 def test_a_second_run_keeps_the_frozen_statistics_or_says_that_it_thaws_them(has_key):
     def twice(name, level):
@@ -106,6 +111,7 @@ def test_a_second_run_keeps_the_frozen_statistics_or_says_that_it_thaws_them(has
     assert any("thaws it" in one for one in a.warnings) != has_key
 
 
+@pytest.mark.extended
 def test_a_member_alone_in_its_second_run_freezes_nothing():
     def twice():
         assert Site("a", 0, train=FREEZE)().frozen
@@ -135,6 +141,7 @@ def shrink_inputs(_, inputs):
     return inputs[0] / 10
 
 
+@pytest.mark.extended
 def test_a_small_frozen_variance_has_no_rest_of_the_initial_one():
     a, b = Site("a", 0, train={"freeze_batchnorm": True}), Site("b", 10)
     for site in a, b:
@@ -146,6 +153,7 @@ def test_a_small_frozen_variance_has_no_rest_of_the_initial_one():
     assert a.norm.running_mean.tolist() == pytest.approx([0.5] * 4, rel=0.02)
 
 
+@pytest.mark.extended
 def test_one_member_forbids_freezing_for_all():
     _, b = Loops().together(
         a=Site("a", 0, train={"freeze_batchnorm": False}), b=Site("b", 10, train=FREEZE)
@@ -154,11 +162,13 @@ def test_one_member_forbids_freezing_for_all():
     assert "train.freeze_batchnorm = false" in b.warnings[0]
 
 
+@pytest.mark.extended
 def test_a_member_alone_freezes_nothing():
     (a,) = Loops().together(a=Site("a", 3, wait_for=1, train={"freeze_batchnorm": True}))
     assert not a.frozen
 
 
+@pytest.mark.extended
 def test_a_script_can_recalibrate_at_a_barrier_without_moving_the_frozen_statistics():
     def recalibrate(site):
         if site.frozen:
@@ -169,6 +179,7 @@ def test_a_script_can_recalibrate_at_a_barrier_without_moving_the_frozen_statist
     assert [*a.met, a.frozen[-1]] == pytest.approx([5] * 5, abs=0.1)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restarted", [extended_case("b"), "ab", ""])
 def test_restarted_and_late_members_go_on_with_the_frozen_statistics(restarted):
     loops, levels = Loops(), {"a": 0, "b": 10, "c": 30}
@@ -193,6 +204,7 @@ def test_restarted_and_late_members_go_on_with_the_frozen_statistics(restarted):
         assert {*site.frozen, site.met[-1]} == {first["a"].frozen[0]}
 
 
+@pytest.mark.ci_cases("999-True")
 @pytest.mark.parametrize(("unseen_steps", "refuses"), [(3, False), (999, True)])
 def test_a_late_member_freezes_only_once_its_steps_can_be_clipped(unseen_steps, refuses):
     loops, a, late = Loops(), Site("a", 0, train=FREEZE), Site("c", 30)
@@ -213,6 +225,7 @@ def test_a_late_member_freezes_only_once_its_steps_can_be_clipped(unseen_steps, 
     assert any("BatchNorm is not frozen" in one for one in a.warnings) == refuses
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", [{}, {"members": 2, "steps": 170}], ids=["gossip", "rounds"])
 @pytest.mark.parametrize("level", [0, 1])
 def test_modes_that_freeze_nothing_warn_of_different_statistics(mode, level, caplog):
@@ -228,6 +241,7 @@ def test_modes_that_freeze_nothing_warn_of_different_statistics(mode, level, cap
     assert caplog.text.count("BatchNorm statistics differ") == 2 * level
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("other", "shared", "is_named"),
     [(2.0, None, True), (1.0, None, False), (2.0, lambda name: name != "input_mean", False)],

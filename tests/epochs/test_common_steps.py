@@ -26,6 +26,7 @@ def pull(name, target, **train):
     return np.array(starts), swarm.result(), swarm.status()["warnings"]
 
 
+@pytest.mark.extended
 def test_opposed_members_begin_every_third_step_at_the_common_model(capfd):
     def run(**train):
         a, b = partial(pull, "a", 1, **train), partial(pull, "b", -1, **train)
@@ -54,11 +55,13 @@ def test_a_step_from_the_common_model_has_the_update_that_was_just_made():
     assert starts[3:10:3] == pytest.approx(starts[2:9:3], abs=0.002)
 
 
+@pytest.mark.extended
 def test_members_that_agree_take_no_such_steps(capfd):
     Loops().together(a=partial(pull, "a", 1), b=partial(pull, "b", 1))
     assert ANNOUNCEMENT not in capfd.readouterr().err
 
 
+@pytest.mark.extended
 def test_one_members_key_forces_them_for_all_even_through_a_relay(capfd):
     loops = Loops()
     loops.host("a"), loops.host("b")
@@ -73,6 +76,7 @@ def test_one_members_key_forces_them_for_all_even_through_a_relay(capfd):
     assert capfd.readouterr().err.count(ANNOUNCEMENT) == 2
 
 
+@pytest.mark.extended
 def test_one_members_key_forbids_them_for_all_and_the_others_are_told(capfd):
     a, b = Loops().together(a=partial(pull, "a", 1, common_steps=False), b=partial(pull, "b", -1))
     assert ANNOUNCEMENT not in capfd.readouterr().err
@@ -91,6 +95,7 @@ def test_a_member_alone_keeps_the_bits_of_its_plain_script():
     Loops().together(a=program)
 
 
+@pytest.mark.ci_cases("bfloat16", "float64")
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float64"])
 def test_a_module_keeps_every_step_through_accumulation_evaluation_and_barriers(dtype):
     torch = pytest.importorskip("torch")

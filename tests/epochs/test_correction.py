@@ -59,7 +59,7 @@ def test_members_train_the_model_that_is_saved_and_no_gradient_is_clipped():
     check_correction(Loops(signs=True))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_iid_data_leave_the_layers_untouched_and_get_no_warning():
     class Drawing(Site):
         def step(self):
@@ -74,7 +74,7 @@ def test_iid_data_leave_the_layers_untouched_and_get_no_warning():
     assert not any("BatchNorm" in one for one in a.warnings)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_column_that_is_constant_at_each_site_is_saved_with_its_pooled_statistics():
     a, b = Site("a", 0, epochs=1), Site("b", 0, epochs=1)
     a.x[:], b.x[:] = 2019, 2021
@@ -83,7 +83,7 @@ def test_a_column_that_is_constant_at_each_site_is_saved_with_its_pooled_statist
     assert a.model.running_var.item() == pytest.approx(1, abs=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_small_shift_of_many_channels_is_corrected():
     def train(site):
         model = torch.nn.BatchNorm1d(16)
@@ -99,7 +99,7 @@ def test_a_small_shift_of_many_channels_is_corrected():
     assert found == pytest.approx([-0.1, 0.1], abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_meetings_after_each_step_do_not_hide_a_difference():
     def train(site):
         site.model.momentum = 0.01
@@ -153,7 +153,7 @@ def test_a_checkpoint_keeps_no_request_that_was_refused():
     assert refused.kept == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("is_restart", [extended_case(False), True])
 def test_a_late_or_restarted_member_is_corrected_through_a_relay(is_restart):
     loops, a, b = Loops(), Site("a", 0, epochs=4, wait_for=1), Site("b", 8, epochs=4)

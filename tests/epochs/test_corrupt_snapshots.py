@@ -11,7 +11,7 @@ from tests.loop.programs import Loops
 from tests.tiers import extended_case
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("value", "flaw"), [(np.nan, "is not finite"), extended_case(1e6, "times as large")]
 )

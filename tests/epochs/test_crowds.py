@@ -81,6 +81,7 @@ class Line:
         monkeypatch.setattr(Membership, "_transition", changing)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "seed", [pytest.param(n, marks=() if n == 6 else extended) for n in range(12)]
 )
@@ -98,6 +99,7 @@ def test_the_bytes_under_way_fit_the_line_none_go_twice_and_nobody_seems_gone(se
     assert not any(one.end["caveat"] for one in scripts) or min(one.steps for one in scripts) > 30
 
 
+@pytest.mark.extended
 def test_no_call_is_repeated_when_the_line_becomes_a_hundred_times_slower(monkeypatch):
     line, (loops, scripts) = Line(monkeypatch), crowd(3, 5e6, 200_000, steps=80)
 
@@ -112,6 +114,7 @@ def test_no_call_is_repeated_when_the_line_becomes_a_hundred_times_slower(monkey
     assert not line.suspicions
 
 
+@pytest.mark.extended
 def test_the_start_and_the_seal_cost_a_member_about_as_much_for_each_further_one():
     each = []
     for members in 6, 12:
@@ -122,6 +125,7 @@ def test_the_start_and_the_seal_cost_a_member_about_as_much_for_each_further_one
     assert each[1] < 1.2 * each[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "topology",
     ["star", "ring", *(pytest.param(one, marks=extended) for one in OTHERS)],
@@ -133,6 +137,7 @@ def test_all_members_train_throughout_under_a_topology(topology):
     assert all(one.steps >= 38 and not one.end["caveat"] for one in scripts)
 
 
+@pytest.mark.extended
 def test_a_third_member_passes_updates_on_while_a_link_fails_one_way():
     loops, scripts = crowd(3, steps=100, step_s=0.1)
     first, _, last = (host.address for host in loops.world.hosts)
@@ -142,6 +147,7 @@ def test_a_third_member_passes_updates_on_while_a_link_fails_one_way():
     assert min(one.steps for one in scripts) > 85
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("bytes_per_s", "warnings"), [(1e5, 6), pytest.param(3e6, 0, marks=extended)]
 )

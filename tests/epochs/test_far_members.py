@@ -41,6 +41,7 @@ def run(far="c", steps=10, batches=20, has_host=False, **line):
     return scripts, [count / len(one.seen) for count, one in zip(counts, scripts, strict=True)]
 
 
+@pytest.mark.extended
 @slow
 def test_near_members_keep_their_pace_and_the_far_one_names_its_distance():
     (a, b, c), rates = run()
@@ -51,6 +52,7 @@ def test_near_members_keep_their_pace_and_the_far_one_names_its_distance():
     assert far["weight"] == pytest.approx(a.result[2] / len(c.seen), rel=0.02)
 
 
+@pytest.mark.extended
 @slow
 def test_a_very_far_member_needs_no_snapshot_and_loses_no_step():
     scripts, rates = run(steps=30, batches=60)
@@ -58,6 +60,7 @@ def test_a_very_far_member_needs_no_snapshot_and_loses_no_step():
     assert [one["steps"] for one in scripts[0].end["steps"]] == [len(one.seen) for one in scripts]
 
 
+@pytest.mark.extended
 @slow
 def test_members_that_are_all_far_apart_send_a_few_times_in_a_round_trip():
     scripts, rates = run("abc")
@@ -65,6 +68,7 @@ def test_members_that_are_all_far_apart_send_a_few_times_in_a_round_trip():
     assert {one.end["limited_by"] for one in scripts} == {"distance"}
 
 
+@pytest.mark.extended
 @slow
 def test_a_host_does_not_hold_near_members_back_for_a_far_one():
     _, rates = run(batches=60, has_host=True)
@@ -76,6 +80,7 @@ def test_overlapping_calls_that_are_lost_are_made_up_for():
     run(batches=80, loss_probability=0.03)
 
 
+@pytest.mark.extended
 @slow
 def test_a_far_line_that_is_thin_is_not_flooded(monkeypatch):
     ends = []
@@ -114,6 +119,7 @@ def test_a_third_of_a_stale_update_comes_later_as_far_as_memory_allows(monkeypat
     assert not later.moves
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("has_host", [False, *slow_cases(True)])
 def test_far_members_see_a_step_in_parts_and_the_result_has_it_once(has_host):
     # Behind a host, one member begins a latency ahead, which lowers its weight early in the run.
@@ -140,6 +146,7 @@ def test_far_members_see_a_step_in_parts_and_the_result_has_it_once(has_host):
     assert result == pytest.approx(3, abs=0.3)
 
 
+@pytest.mark.extended
 @slow
 def test_a_member_that_speaks_but_gets_no_updates_holds_nobody_back(monkeypatch):
     loops, call, counts = Loops(), Rpc.call, []

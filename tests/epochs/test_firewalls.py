@@ -30,6 +30,7 @@ def run(nodes, seed=0, **network):
     return swarm
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("latency_s", [extended_case(0.002), 0.01])
 def test_the_wait_for_a_call_is_not_blamed_on_the_line(latency_s):
     swarm = run(2, latency_s=latency_s)
@@ -42,6 +43,7 @@ def test_a_thin_line_still_shrinks_the_updates_of_both():
     assert {end["limited_by"] for end in swarm.results.values()} == {"line"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [0, extended_case(1)])
 def test_a_member_that_relays_begins_and_ends_with_the_others(seed):
     swarm = run(3, seed, latency_s=0.01)
@@ -51,6 +53,7 @@ def test_a_member_that_relays_begins_and_ends_with_the_others(seed):
     assert swarm.seconds < 30
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "starts",
     [{"b": 4.0, "c": 4.1}, {"b": 4.8, "c": 4.9}, {"b": 3.0, "c": 31.2}],

@@ -46,13 +46,13 @@ def test_a_thin_line_gives_the_mean_of_the_members():
     assert error(found, sum(WAYS) / 2) < 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_adam_gets_no_gain_where_the_members_move_alike():
     alike = partial(member, WAYS[0], kind=torch.optim.Adam)
     assert error(result_of(alike, alike), WAYS[0]) < 0.25
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_module_in_half_precision_does_not_undo_updates_that_it_rounds_away():
     half = partial(member, rate=1 / 128, start=torch.full((SIDE, SIDE), 1.5, dtype=torch.bfloat16))
     found = result_of(partial(half, WAYS[0], samples=100), partial(half, 0 * WAYS[0], samples=1600))

@@ -35,7 +35,7 @@ def test_a_late_start_is_told_to_all_and_sealed(capsys):
         assert {one.name: one.value for one in receipt.facts}[MISSED] == f"b {missed_by(a)['b']}%"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_start_after_half_of_the_run_makes_the_end_partial():
     loops, a, b = pair(wait_for=None)
     play(loops, a, b, starts={"b": 6})
@@ -43,7 +43,7 @@ def test_a_start_after_half_of_the_run_makes_the_end_partial():
     assert "b took no step from 0% to 6" in a.end["text"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("crashes", "missed"), [(1, {}), (4, {"b": pytest.approx(22, abs=5)})])
 def test_short_absences_add_up(crashes, missed):
     loops, a, b = pair()
@@ -60,7 +60,7 @@ def test_short_absences_add_up(crashes, missed):
     assert missed_by(a) == missed
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_both_sides_of_a_split_have_missed_the_other():
     loops, a, b = pair(0.3)
     links = loops.world.network.links
@@ -71,6 +71,7 @@ def test_both_sides_of_a_split_have_missed_the_other():
     assert missed_by(a).keys() == {"a", "b"}
 
 
+@pytest.mark.ci_cases("0.02-10-0")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("step_s", "slowness", "last_epoch"),
@@ -84,7 +85,7 @@ def test_neither_a_slow_member_nor_an_early_stop_is_an_absence(step_s, slowness,
     assert a.end["caveat"] == b.end["caveat"] == ""
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_absence_of_a_member_that_outruns_its_small_plan_counts():
     loops, a, b = pair(0.2)
     b.batches = 1

@@ -36,6 +36,7 @@ def pair(program):
     return Loops().together(**{name: partial(program, name) for name in "ab"})[0]
 
 
+@pytest.mark.ci_cases("Muon")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["RMSprop", "Adagrad", "Adafactor", "Muon"])
 def test_other_adaptive_optimizers_get_the_gain_and_are_told_their_limit(name):
@@ -46,7 +47,7 @@ def test_other_adaptive_optimizers_get_the_gain_and_are_told_their_limit(name):
     assert f"the optimizer {name}" in status["warnings"][0]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_gain_does_not_multiply_the_weight_decay():
     weights, status = pair(partial(train, partial(optim.AdamW, weight_decay=0.5)))
     assert status["progress"]["steps"][0]["weight"] > 0.6

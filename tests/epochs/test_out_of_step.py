@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 ADVICE = "If they have ended the run already"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_member_that_has_finished_alone_leaves_the_others_their_run(restarts, capsys):
     loops = Loops()
@@ -42,6 +43,7 @@ def test_a_member_that_has_finished_alone_leaves_the_others_their_run(restarts, 
     assert (capsys.readouterr().err + c.partial).count("finished before it found a, b") == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 def test_a_member_that_finds_nobody_is_told_its_options_and_keeps_waiting(has_checkpoint, caplog):
     loops = Loops()

@@ -56,6 +56,7 @@ class Walker:
         self.result, self.end = swarm.result().tobytes(), swarm.status()["progress"]
 
 
+@pytest.mark.extended
 def test_the_size_of_updates_follows_the_line_and_the_end_copies_no_model(models_sent):
     found = {}
     for rate in None, 100_000:
@@ -68,6 +69,7 @@ def test_the_size_of_updates_follows_the_line_and_the_end_copies_no_model(models
     assert not models_sent
 
 
+@pytest.mark.extended
 def test_a_host_passes_updates_on_at_the_pace_of_the_slowest_line(loops, models_sent):
     loops.host("a"), loops.host("b")
     loops.world.loop.call_at(0.1, add_host(loops, SIZE))
@@ -80,6 +82,7 @@ def test_a_host_passes_updates_on_at_the_pace_of_the_slowest_line(loops, models_
     assert loops.host("host").disk.choose().saved.weights.tobytes() == a.result
 
 
+@pytest.mark.extended
 def test_three_members_behind_a_host_end_a_short_run_together(loops):
     scripts = [Script(loops.host(name).name, 8, wait_for=3) for name in "abc"]
     loops.world.loop.call_at(0.1, add_host(loops))
@@ -87,6 +90,7 @@ def test_three_members_behind_a_host_end_a_short_run_together(loops):
     assert have_one_result(*scripts)
 
 
+@pytest.mark.extended
 def test_updates_do_not_grow_while_no_call_gets_through(loops):
     sizes = []
 
@@ -108,6 +112,7 @@ def test_updates_do_not_grow_while_no_call_gets_through(loops):
     assert max(sizes) == sizes[0] < 4000
 
 
+@pytest.mark.extended
 def test_a_late_member_fetches_the_model_while_the_others_train_on(loops):
     loops.host("a", 0.1), loops.host("b", 0.1)
     loops.host("c", 0.1).down_bytes_per_s = 400_000
@@ -118,6 +123,7 @@ def test_a_late_member_fetches_the_model_while_the_others_train_on(loops):
     assert 20 < c.steps < a.steps - 30
 
 
+@pytest.mark.extended
 def test_updates_cross_a_ring(loops):
     scripts = [Script(name, 8, wait_for=5, options={"topology": "ring"}) for name in "abcde"]
     play(loops, *scripts)
@@ -139,6 +145,7 @@ def sleeper(loops, since, until, **given):
     return a, b
 
 
+@pytest.mark.extended
 def test_a_short_sleep_loses_no_step(loops, caplog):
     a, b = sleeper(loops, 1, 1.5)
     assert have_one_result(a, b)
@@ -146,6 +153,7 @@ def test_a_short_sleep_loses_no_step(loops, caplog):
     assert not caplog.text
 
 
+@pytest.mark.extended
 def test_a_sleep_beyond_the_wait_is_named_in_time_and_makes_the_run_partial(loops, caplog):
     a, b = sleeper(loops, 1, 6.6, options={"wait_minutes": 0.01})
     assert have_one_result(a, b, is_partial=True)
@@ -155,6 +163,7 @@ def test_a_sleep_beyond_the_wait_is_named_in_time_and_makes_the_run_partial(loop
         assert f"Steps: a {len(a.seen)} (planned 200); b " in error
 
 
+@pytest.mark.extended
 def test_with_at_least_the_schedule_waits_for_a_sleeper(loops):
     a, b = sleeper(loops, 1, 9, at_least=0.5)
     assert have_one_result(a, b)
@@ -162,6 +171,7 @@ def test_with_at_least_the_schedule_waits_for_a_sleeper(loops):
     assert len(a.seen) > 450
 
 
+@pytest.mark.extended
 def test_the_wait_of_at_least_has_a_limit(loops):
     a = Script("a", wait_for=2, options={"wait_minutes": 0.1}, at_least=0.5)
     loops.world.loop.call_at(0.5, loops.world.kill, loops.host("b"))
@@ -179,6 +189,7 @@ def test_the_wait_for_a_large_member_that_hangs_has_a_limit(loops):
     assert "a took no step for 6 s" in small.partial
 
 
+@pytest.mark.extended
 def test_small_updates_are_not_lost_in_half_precision(loops):
     def program(step):
         weights = np.full(4, 8, np.float16)  # which counts in 128ths
@@ -192,6 +203,7 @@ def test_small_updates_are_not_lost_in_half_precision(loops):
     assert a == b == pytest.approx([8 + 100 / 256] * 4, abs=0.03)
 
 
+@pytest.mark.extended
 def test_a_member_whose_steps_diverge_leaves_and_spoils_nothing(loops):
     def diverging():
         weights = np.zeros(5, np.float32)

@@ -46,7 +46,7 @@ def arrived(bytes_per_s, width):
     return np.vdot(a, moved) / np.vdot(moved, moved)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("bytes_per_s", "width", "is_told"),
     [(12_000, 512, True), (None, 128, False), extended_case(None, 512, False)],
@@ -82,7 +82,7 @@ def test_a_member_of_an_earlier_release_is_refused_with_a_sentence(monkeypatch, 
     assert "it runs an older p2pfl, and must be upgraded" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_restart_from_an_old_checkpoint_fetches_updates_and_not_the_model(caplog):
     loops, a, b = Loops(), Walker("a", 15), Walker("b", 15)
     for name in "ab":
@@ -99,7 +99,7 @@ def test_a_restart_from_an_old_checkpoint_fetches_updates_and_not_the_model(capl
     assert have_one_result(a, b)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("away_s", [extended_case(26), 33])
 def test_a_member_that_returns_untrained_at_the_end_gets_each_update_once(away_s):
     def train(rank, world_size):
@@ -123,7 +123,7 @@ def test_a_member_that_returns_untrained_at_the_end_gets_each_update_once(away_s
     assert max(nodes.sent_bytes.values()) < 1e6  # the model has 4.2 MB
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("latency_s", [extended_case(0.002), 0.03])
 def test_a_member_that_returns_takes_no_step_on_half_of_what_it_has_missed(latency_s):
     loops, held = Loops(0, Conditions(latency_s=latency_s)), []

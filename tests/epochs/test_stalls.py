@@ -48,6 +48,7 @@ def run(stall_s, run_s, bytes_per_s=None):
     return found
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("stall_s", "run_s"), [(2, 0.15), (0.097, 0.003), (1, 3)])
 def test_a_stalled_member_shrinks_no_updates_and_catches_up(stall_s, run_s, capsys, caplog):
     found = run(stall_s, run_s)
@@ -62,11 +63,13 @@ def test_a_stalled_member_shrinks_no_updates_and_catches_up(stall_s, run_s, caps
     assert "b has taken" not in said
 
 
+@pytest.mark.extended
 def test_a_slow_line_is_found_although_its_member_is_late_now_and_then():
     found = run(0.5, 4, bytes_per_s=20e3)
     assert {end["limited_by"] for _, end, _ in found.values()} == {"line"}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("stall_s", "options", "blamed"), [(7, {}, set()), (9, {"wait_minutes": 0.03}, {"c"})]
 )

@@ -40,6 +40,7 @@ def hanging(name, epoch, seconds, **given):
     return Script(name, after_epoch=lambda _, now: now == epoch and sleep(seconds), **given)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("epoch", [0, 2])
 @pytest.mark.parametrize("others", ["a", "acd"])
 def test_the_others_pause_for_a_script_that_stalls_for_longer_than_the_run(
@@ -54,6 +55,7 @@ def test_the_others_pause_for_a_script_that_stalls_for_longer_than_the_run(
     assert "at_least" not in caplog.text
 
 
+@pytest.mark.ci_cases("6")
 @pytest.mark.parametrize("epoch", range(6, 10))
 def test_unsent_steps_do_not_make_a_stall_seem_to_end_after_the_pause(loops, epoch):
     for name in "ba":
@@ -64,6 +66,7 @@ def test_unsent_steps_do_not_make_a_stall_seem_to_end_after_the_pause(loops, epo
     assert have_one_result(*scripts)
 
 
+@pytest.mark.extended
 def test_the_others_pause_for_a_device_that_is_starved(loops):
     async def starve():
         await asyncio.sleep(1)
@@ -74,6 +77,7 @@ def test_the_others_pause_for_a_device_that_is_starved(loops):
     assert have_one_result(*scripts)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("batches", [2, 20])
 def test_a_member_whose_every_step_outlasts_the_others_run_does_its_tenth(loops, batches):
     loops.host("b", 5.0)
@@ -92,6 +96,7 @@ def test_all_pauses_for_one_member_last_wait_minutes_at_most(loops, caplog):
     assert "at_least=0.5" in caplog.text
 
 
+@pytest.mark.extended
 def test_a_member_that_has_crashed_is_awaited_only_until_it_counts_as_dead(loops):
     a = Script("a", wait_for=2)
     loops.world.loop.call_at(0.5, loops.world.kill, loops.host("b"))
@@ -100,6 +105,7 @@ def test_a_member_that_has_crashed_is_awaited_only_until_it_counts_as_dead(loops
     assert a.end["share"] == 1
 
 
+@pytest.mark.extended
 def test_nobody_pauses_for_a_slow_member_or_a_stall_that_the_run_can_bear(loops, awaited):
     loops.host("b", 0.1)
     scripts = Script("a", wait_for=3), Script("b", wait_for=3), hanging("c", 0, 1, wait_for=3)
@@ -108,6 +114,7 @@ def test_nobody_pauses_for_a_slow_member_or_a_stall_that_the_run_can_bear(loops,
     assert not awaited
 
 
+@pytest.mark.extended
 def test_nobody_pauses_for_a_member_that_waits_in_a_meeting(loops):
     def script():
         weights = np.zeros(5, np.float32)
@@ -124,6 +131,7 @@ def test_nobody_pauses_for_a_member_that_waits_in_a_meeting(loops):
     assert loops.world.loop.time() < 60
 
 
+@pytest.mark.extended
 def test_a_task_file_pauses_too(tmp_path):
     (tmp_path / "task.py").write_text(SOURCE)
     compute = {"step_s": 0.05, "distribution": "factors", "factors": [1, 50]}
@@ -135,6 +143,7 @@ def test_a_task_file_pauses_too(tmp_path):
     assert not [note for note in nodes.trace.notes if "partial" in note]
 
 
+@pytest.mark.extended
 def test_a_slow_member_and_one_that_was_frozen_do_not_pause_for_each_other(tmp_path):
     (tmp_path / "task.py").write_text(SOURCE.replace("epochs = 3", "epochs = 12"))
     compute = {"step_s": 0.05, "distribution": "factors", "factors": [1, 1, 60]}

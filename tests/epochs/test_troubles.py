@@ -30,6 +30,7 @@ async def run_for(seconds, loops, script):
     await loops.run(script.name, script)
 
 
+@pytest.mark.extended
 def test_a_stretch_that_a_power_cut_makes_members_repeat_is_not_added_twice():
     loops, *hosts = world_of("abc")
     scripts = [Script(name, wait_for=3, options={"checkpoint_every_s": 10.0}) for name in "abc"]
@@ -54,6 +55,7 @@ def test_a_stretch_that_a_power_cut_makes_members_repeat_is_not_added_twice():
     assert held == [pytest.approx((19 + 2) / 0.4, abs=5)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("away_s", "has_host"), [(1, False), (25, False), extended_case(25, True)])
 def test_a_member_that_has_lost_its_state_takes_its_old_place(away_s, has_host):
     loops, *_, lost = world_of("abc", 0.7, signs=True)
@@ -72,6 +74,7 @@ def test_a_member_that_has_lost_its_state_takes_its_old_place(away_s, has_host):
     assert [one["name"] for one in a.end["steps"]] == ["a", "b", "c"]
 
 
+@pytest.mark.ci_cases("True-1")
 @pytest.mark.each_choice
 @pytest.mark.parametrize("starts_since", [1, 2])
 @pytest.mark.parametrize("follows_advice", [True, False])
@@ -99,6 +102,7 @@ def test_a_member_with_a_restored_backup_is_told_and_ends_nothing(
     assert "run 1 begins" not in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("signs", [extended_case(False), True])
 def test_a_member_that_finds_its_lost_state_again_counts_once(signs):
     loops, _, host = world_of("ab", signs=signs)
@@ -118,6 +122,7 @@ def test_a_member_that_finds_its_lost_state_again_counts_once(signs):
     assert [one["name"] for one in a.end["steps"]] == ["a", "b"]
 
 
+@pytest.mark.extended
 def test_a_member_that_has_trained_beside_its_namesake_is_missed():
     loops, *_ = world_of("abc")
     a, b, twin = Script("a", wait_for=2), Script("b", wait_for=2), Script("b")
@@ -133,6 +138,7 @@ def test_a_member_that_has_trained_beside_its_namesake_is_missed():
     assert have_one_result(a, twin, is_partial=True)
 
 
+@pytest.mark.extended
 def test_a_quick_restart_behind_a_host_costs_no_whole_model(caplog):
     caplog.set_level("INFO", "p2pfl.epochs.replication.holder")
     loops, *_ = world_of("ab", 0.35)
@@ -150,6 +156,7 @@ def test_a_quick_restart_behind_a_host_costs_no_whole_model(caplog):
     assert "took the common model" not in caplog.text
 
 
+@pytest.mark.extended
 def test_the_notes_of_a_meeting_in_a_short_split_cost_no_whole_model(caplog):
     def validate(swarm, epoch):
         with swarm.together():
@@ -167,6 +174,7 @@ def test_the_notes_of_a_meeting_in_a_short_split_cost_no_whole_model(caplog):
     assert "took the common model" not in caplog.text
 
 
+@pytest.mark.ci_cases("a-a")
 @pytest.mark.parametrize(
     ("names", "full"), [("a", "a"), ("ab", "a"), ("ab", "b"), extended_case("ab", "ab")]
 )
@@ -204,6 +212,7 @@ def test_a_large_member_that_crashes_at_every_start_is_given_up(lives_s, loses_s
     assert have_one_result(small, is_partial=True)
 
 
+@pytest.mark.extended
 def test_a_member_that_has_given_up_does_not_end_the_run_of_the_others():
     loops, *hosts = world_of("abc", 0.5)
     a, b, c = (Script(name, 20, 5, 3, IMPATIENT) for name in "abc")
@@ -225,6 +234,7 @@ def test_a_member_that_has_given_up_does_not_end_the_run_of_the_others():
     assert a.result[0] > 30 > c.result[0]
 
 
+@pytest.mark.ci_cases("download")
 @pytest.mark.parametrize("direction", [0, 1], ids=["upload", "download"])
 def test_a_member_whose_line_loses_all_updates_ends_nothing(direction, caplog):
     loops, _, _, host = world_of("abc")
@@ -245,6 +255,7 @@ def test_a_member_whose_line_loses_all_updates_ends_nothing(direction, caplog):
     assert loss_of(a.result) < 0.3
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_sender", [True, False])
 def test_if_updates_are_offered_and_never_come_the_larger_side_goes_on(is_sender, monkeypatch):
     loops, _, _, host = world_of("abc")
@@ -267,6 +278,7 @@ def test_if_updates_are_offered_and_never_come_the_larger_side_goes_on(is_sender
     assert loss_of(a.result) < 0.3
 
 
+@pytest.mark.extended
 def test_a_member_that_returns_after_the_end_hears_of_it_from_a_host_and_can_complete_it(caplog):
     loops, _, device = world_of("ab")
     loops.world.loop.call_at(0.1, add_host(loops))

@@ -36,6 +36,7 @@ def one_result(**programs):
     return first
 
 
+@pytest.mark.ci_cases("linear-0.9")
 @pytest.mark.parametrize(
     ("weighting", "share"),
     [("auto", 0.75), *slow_cases(("sqrt", 0.75), ("linear", 0.9), ("rows", 0.9), ("equal", 0.5))],
@@ -59,7 +60,7 @@ def test_a_model_in_half_precision_does_not_undo_updates_that_it_rounds_away():
     assert 128 * (result.item() - 8) == pytest.approx(STEPS / 5, abs=2)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_module_in_16_bits_takes_in_updates_between_its_own(monkeypatch):
     torch = pytest.importorskip("torch")
     monkeypatch.setattr(
@@ -187,7 +188,7 @@ def weight_of_signs(name, steps, fails_at=None, sizes=1):
     return next(one["weight"] for one in swarm.status()["progress"]["steps"] if one["name"] == name)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_status_has_the_gain_of_unrelated_adaptive_steps():
     loops = Loops()
     loops.host("a", 0.002).latency_s = loops.host("b", 0.002).latency_s = 0
@@ -195,7 +196,7 @@ def test_the_status_has_the_gain_of_unrelated_adaptive_steps():
     assert found == pytest.approx([0.5**0.5] * 2, abs=0.08)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_arrays_keep_their_gain_after_a_restart():
     def twice():
         with pytest.raises(OSError):

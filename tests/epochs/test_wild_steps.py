@@ -91,6 +91,7 @@ WILD = {
 }
 
 
+@pytest.mark.ci_cases("first steps", "a matrix that travels as factors")
 @pytest.mark.parametrize(
     ("habit", "options"),
     [
@@ -110,6 +111,7 @@ def test_wild_steps_are_dropped_and_all_are_told_whose_they_were(habit, options)
     assert not a.is_partial
 
 
+@pytest.mark.extended
 @slow
 def test_a_member_that_is_wild_from_its_start_leaves_and_spoils_nothing():
     a = Script("a", steps=80)
@@ -124,6 +126,7 @@ def test_a_member_that_is_wild_from_its_start_leaves_and_spoils_nothing():
     assert TOLD in a.warnings
 
 
+@pytest.mark.extended
 @slow
 def test_huge_moments_of_one_member_do_not_freeze_another():
     a, b = Script("a", targets(range(999), 1e-3), kind=ADAM), Script("b", kind=ADAM)
@@ -140,6 +143,7 @@ def test_a_key_switches_the_guard_off():
     assert a.accuracy < 0.5
 
 
+@pytest.mark.extended
 @slow
 def test_a_drop_resets_the_moments_in_their_own_memory():
     seen = []
@@ -168,6 +172,7 @@ def test_a_regression_from_small_weights_to_large_targets_loses_no_step(caplog):
     assert "wild" not in caplog.text
 
 
+@pytest.mark.ci_cases
 @slow
 @pytest.mark.parametrize("is_in_meeting", [False, True])
 def test_a_gross_edit_is_kept_where_the_warning_says(is_in_meeting):
@@ -191,6 +196,7 @@ def test_a_gross_edit_is_kept_where_the_warning_says(is_in_meeting):
     assert ("inside swarm.together()" in warnings) != is_in_meeting
 
 
+@pytest.mark.extended
 @slow
 def test_gross_first_steps_wait_for_those_of_a_slower_member():
     b = Script("b", unscaled(0, 5, 100))
@@ -200,6 +206,7 @@ def test_gross_first_steps_wait_for_those_of_a_slower_member():
     assert TOLD in a.warnings
 
 
+@pytest.mark.ci_cases
 @slow
 @pytest.mark.parametrize("is_wild", [True, False])
 def test_while_the_other_is_away_bad_batches_are_dropped_but_no_jump_of_the_rate(is_wild):
@@ -216,6 +223,7 @@ def test_while_the_other_is_away_bad_batches_are_dropped_but_no_jump_of_the_rate
     assert b.accuracy > 0.8 or not is_wild
 
 
+@pytest.mark.extended
 @slow
 def test_members_that_are_wild_at_the_same_step_do_not_excuse_each_other():
     a, b = (Script(name, unscaled(40, 43)) for name in "ab")
@@ -223,6 +231,7 @@ def test_members_that_are_wild_at_the_same_step_do_not_excuse_each_other():
     assert a.accuracy > 0.8
 
 
+@pytest.mark.ci_cases
 @slow
 @pytest.mark.parametrize("kind", [ADAM, partial(torch.optim.SGD, lr=0.1)], ids=["adam", "sgd"])
 def test_a_rare_class_with_huge_gradients_is_learnt(kind, caplog):
@@ -247,6 +256,7 @@ def test_a_rare_class_with_huge_gradients_is_learnt(kind, caplog):
     assert "dropped" not in caplog.text
 
 
+@pytest.mark.extended
 @slow
 def test_a_weighted_class_of_one_member_gets_through_although_the_activations_have_grown():
     def loss(outputs, targets):
@@ -285,6 +295,7 @@ MEANT = {
 }
 
 
+@pytest.mark.ci_cases
 @slow
 @pytest.mark.parametrize(
     "habit", [reloads, *(pytest.param(one, id=name) for name, one in MEANT.items())]
@@ -305,6 +316,7 @@ def test_a_change_that_all_members_make_is_accepted():
     assert not a.is_partial
 
 
+@pytest.mark.ci_cases
 @slow
 @pytest.mark.parametrize(("factor", "is_wild"), [(50, True), (0, False)])
 def test_arrays_may_go_back_but_not_blow_up(factor, is_wild, caplog):

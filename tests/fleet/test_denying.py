@@ -35,6 +35,7 @@ async def allow_at(host, word):
     return await allow(host.node, word, is_study=False)
 
 
+@pytest.mark.extended
 def test_a_live_member_is_shut_out_of_the_swarm_and_its_seals_and_is_let_in_at_another_node():
     async def story(world, a, b, c, d):
         assert a.node.sealer.sealing.ask_for_seal()
@@ -71,6 +72,7 @@ def test_it_survives_a_crash_of_a_node_that_was_only_told_and_reaches_a_newcomer
     play(story)
 
 
+@pytest.mark.extended
 def test_it_survives_damage_to_the_newest_checkpoint():
     async def story(world, a, b, c, d):
         await deny_at(a, "c")
@@ -84,6 +86,7 @@ def test_it_survives_damage_to_the_newest_checkpoint():
     play(story)
 
 
+@pytest.mark.extended
 def test_a_node_that_slept_through_the_allowance_does_not_undo_it_even_if_its_clock_is_ahead():
     async def story(world, a, b, c, d):
         a.node.today = lambda: 2e9
@@ -97,6 +100,7 @@ def test_a_node_that_slept_through_the_allowance_does_not_undo_it_even_if_its_cl
     play(story)
 
 
+@pytest.mark.extended
 def test_two_that_deny_each_other_are_both_out_once_the_others_have_heard_both():
     async def story(world, a, b, c, d):
         world.start(d)
@@ -167,6 +171,7 @@ def test_a_robust_node_takes_no_denial_from_anybody_and_can_lift_one_from_before
     play(story, fault_model="byzantine")
 
 
+@pytest.mark.extended
 def test_a_node_that_is_shutting_down_confirms_no_denial_that_it_cannot_save():
     async def story(world, a, b, c, d):
         a.node.responder.is_leaving = True
@@ -193,6 +198,7 @@ def test_a_name_is_refused_that_a_lost_device_shares_with_its_replacement():
     play(story)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("command", "seal"), [(deny, True), (deny, False), (retire, True)])
 def test_a_model_that_has_trained_on_without_a_member_says_whose_classes_it_may_lack(command, seal):
     async def lacking(host):

@@ -92,6 +92,7 @@ def replaced(host):
     return [one for one in host.disk.listing().models if one.reason == "replaced"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_old", [False, True])
 def test_forgotten_devices_of_a_restored_swarm_do_not_replace_a_new_one(is_old, caplog):
     async def story(world, a, b, c, d):
@@ -118,6 +119,7 @@ def test_forgotten_devices_of_a_restored_swarm_do_not_replace_a_new_one(is_old, 
     play(story)
 
 
+@pytest.mark.extended
 def test_a_swarm_begins_anew_and_a_device_that_was_off_follows_and_keeps_its_model(caplog):
     async def story(world, a, b, c, d):
         await run(world, a, b, c, seconds=15)
@@ -142,6 +144,7 @@ def test_a_swarm_begins_anew_and_a_device_that_was_off_follows_and_keeps_its_mod
     play(story)
 
 
+@pytest.mark.extended
 def test_each_restore_takes_one_generation_and_the_first_victim_stays():
     async def story(world, a, b, c, d):
         a.kept_models_bytes = 2000
@@ -156,6 +159,7 @@ def test_each_restore_takes_one_generation_and_the_first_victim_stays():
     play(story, seal=False)
 
 
+@pytest.mark.extended
 def test_the_later_restore_holds_though_its_node_has_missed_earlier_ones():
     async def story(world, a, b, c, d):
         await run(world, a, b, c, seconds=3)
@@ -187,6 +191,7 @@ def test_a_restore_at_a_node_without_origins_binds_the_swarm_that_it_has_trained
     play(story)
 
 
+@pytest.mark.extended
 def test_a_stranger_with_far_more_steps_wins_and_the_command_brings_the_model_back():
     async def story(world, a, b, c, d):
         await run(world, d, seconds=5, stop=True)
@@ -307,6 +312,7 @@ def test_failing_steps_do_not_roll_back_to_the_model_that_a_restore_has_replaced
     play(story)
 
 
+@pytest.mark.extended
 def test_a_power_cut_after_a_follower_has_taken_a_restore_over_brings_nothing_back():
     async def story(world, a, b, c, d):
         await run(world, a, b, seconds=12)
@@ -327,6 +333,7 @@ def test_a_power_cut_after_a_follower_has_taken_a_restore_over_brings_nothing_ba
     play(story, seal=False)
 
 
+@pytest.mark.extended
 def test_a_restart_after_a_restore_does_not_learn_from_the_teacher_of_the_discarded_model():
     async def story(world, a, b, c, d):
         world.kill(c)

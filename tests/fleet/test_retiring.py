@@ -48,7 +48,7 @@ def test_nobody_waits_for_a_retired_member_and_the_next_seal_names_it():
     play(story, seal=True)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_it_survives_restarts_and_reaches_those_who_return_or_join_later():
     async def story(world, a, b, c, d):
         short_id = c.node.id[:8]
@@ -68,7 +68,7 @@ def test_it_survives_restarts_and_reaches_those_who_return_or_join_later():
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_return_ends_it_even_for_a_node_that_has_slept_through_that():
     async def story(world, a, b, c, d):
         await world.stop(c)
@@ -87,7 +87,7 @@ def test_a_return_ends_it_even_for_a_node_that_has_slept_through_that():
     play(story)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_sleeper_that_still_takes_the_member_for_alive_does_not_undo_it():
     async def story(world, a, b, c, d):
         world.pause(b)
@@ -107,7 +107,7 @@ def lock_out(lost, *hosts):
         host.node.member_record.locked_out = lambda: ids
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nobody_waits_for_a_locked_out_member_but_its_classes_are_kept():
     async def story(world, a, b, c, d):
         await seal(a)
@@ -127,7 +127,7 @@ def test_nobody_waits_for_a_locked_out_member_but_its_classes_are_kept():
     play(story, seal=True)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("how", ["retired", "denied", "locked out"])
 def test_a_node_that_is_left_alone_gives_up_the_seal_of_all(how):
     async def story(world, a, b, c, d):
@@ -161,7 +161,7 @@ def test_a_run_with_members_ends_at_once_and_says_who_was_retired():
     assert (final.retired, final.is_final) == (["c"], True)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_with_members_ends_at_once_without_one_that_is_locked_out():
     async def story(world, a, b, c, d):
         await seal(a)
@@ -186,7 +186,7 @@ def test_a_robust_member_keeps_no_other_from_retiring_and_is_named():
     assert play(story) == (["b"], ["c"])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_member_of_another_mode_is_named_and_unknown_classes_are_not_guessed():
     async def story(world, a, b, c, d):
         b.node.rpc.announced &= ~Capability.RETIREMENTS.value
@@ -198,7 +198,7 @@ def test_a_member_of_another_mode_is_named_and_unknown_classes_are_not_guessed()
     assert (answer["unable"], answer["fading_classes"], of_b) == (["b"], None, [])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_more_retirements_than_a_packet_holds_reach_a_peer():
     async def story(world, a, b, c, d):
         for number in range(30):
@@ -264,7 +264,7 @@ def test_a_node_that_may_not_finish_may_not_retire():
     play(story, seal=True)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_namesakes_are_listed_with_their_states():
     async def story(world, a, b, c, d):
         await world.stop(c)

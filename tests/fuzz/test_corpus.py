@@ -41,6 +41,39 @@ def test_every_past_finding_is_handled(path: Path, place: Path) -> None:
     assert not fails(path.parent.name, path.read_bytes(), place)
 
 
+@pytest.mark.ci_cases(
+    "wire",
+    "directory",
+    "announcement",
+    "status",
+    "config",
+    "words",
+    "trace",
+    "run-folder",
+    "events",
+    "topology",
+    "graphml",
+    "npz",
+    "npy",
+    "checkpoint",
+    "sealed",
+    "identity",
+    "signed-identity",
+    "journal",
+    "journal-values",
+    "deny-list",
+    "evidence",
+    "swarm-key",
+    "certificate",
+    "peer-certificate",
+    "node-key",
+    "ring",
+    "ring-file",
+    "pairing",
+    "pairing-code",
+    "server-name",
+    "update",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_whole_and_truncated_seeds_are_handled(name: str, place: Path) -> None:

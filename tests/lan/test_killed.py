@@ -157,6 +157,7 @@ def script(text: str, *values: object) -> list[Any]:
     return [json.loads(line) for line in done.stdout.splitlines()]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("sessions_before", "step"), [(0, 17), extended_case(2, 47)])
 def test_a_kill_at_any_line_loses_no_acknowledged_state(sessions_before: int, step: int) -> None:
     places = script(SESSIONS, sessions_before, step)
@@ -231,6 +232,7 @@ print(json.dumps(sorted(file.name for file in path.parent.glob("*damaged*"))))
 """
 
 
+@pytest.mark.extended
 def test_a_journal_whose_writer_is_killed_at_any_time_keeps_what_was_flushed() -> None:
     *rounds, damaged = script(JOURNALS, 40, 1)
     for acked, newest, is_in_order in rounds:

@@ -69,7 +69,7 @@ async def test_models_follow_a_cable_that_comes_late_goes_and_comes_back(swarm):
     assert swarm.vectors().sum(axis=0) == pytest.approx(MODELS.sum(axis=0), abs=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_equal_links_do_not_take_turns_although_the_one_in_use_is_loaded(swarm):
     async with pair(swarm) as links:

@@ -27,7 +27,7 @@ LAYOUT = layout_of((1500, 2000), (300_000,), statistics=100)
 SHAPES = divided(LAYOUT)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("has_keys", [False, True])
 async def test_two_nodes_keep_the_sum_of_their_updates(monkeypatch, has_keys):
     assert SHAPES.reply_nbytes > SMALL_BYTES

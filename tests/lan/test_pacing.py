@@ -60,7 +60,7 @@ async def test_a_model_of_4_mb_takes_1_mb_a_second_and_arrives_whole(monkeypatch
         assert _moved(free) <= 1.1 * RATE * (time.monotonic() - began) + in_vain * 4 * SIZE
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_paced_model_causes_no_timeout_no_suspicion_and_few_requests_in_vain(swarm):
     rng = np.random.default_rng(1)

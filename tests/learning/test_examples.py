@@ -46,6 +46,7 @@ def learnt(path, steps=200):
     return learner.evaluate(weights + learner.step(weights, steps, None).delta)
 
 
+@pytest.mark.extended
 def test_each_task_learns_and_imports_only_what_it_uses(tmp_path):
     template, own = tmp_path / "my_task.py", EXAMPLES / "own_learner.py"
     write_template(template, "numpy")
@@ -68,6 +69,7 @@ def test_each_task_learns_and_imports_only_what_it_uses(tmp_path):
     assert np.nanmean(simulate(Scenario.model_validate(values)).accuracy[-1]) > 0.85
 
 
+@pytest.mark.extended
 def test_the_convnet_example_learns_from_the_generated_npz(tmp_path, monkeypatch, capsys):
     images, script = tmp_path / "images.npz", str(EXAMPLES / "make_digits_npz.py")
     monkeypatch.setenv("IMAGES_NPZ", str(images))

@@ -123,6 +123,9 @@ def quick_disk(monkeypatch):
     monkeypatch.setattr("os.fsync", lambda _: None)
 
 
+@pytest.mark.ci_cases(
+    "numpy-3-True", "numpy-4-False", "numpy-5-True", "numpy-8-False", "torch-4-True"
+)
 @pytest.mark.slow
 @pytest.mark.each_choice
 @pytest.mark.parametrize("has_ids", [False, True])

@@ -75,6 +75,7 @@ def with_latent_weights(run):
 MASTERS = [with_masters, with_masters_copied_late, with_latent_weights]
 
 
+@pytest.mark.ci_cases("with_latent_weights-dtype1")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("habit", MASTERS)
 @virtually
@@ -111,6 +112,7 @@ def unfreezes(run):
     run.train(80)
 
 
+@pytest.mark.ci_cases("with_masters_copied_late-rounds")
 @pytest.mark.each_choice
 @both_modes
 @pytest.mark.parametrize("habit", [*MASTERS, prunes_for_a_while, unfreezes])
@@ -172,6 +174,7 @@ def trains_a_copy(run):
     run.model, run.optimizer = copy.deepcopy((run.model, run.optimizer))
 
 
+@pytest.mark.ci_cases("trains_more-outside the joined model, such as one of shape (7,)")
 @pytest.mark.parametrize(
     ("habit", "text"),
     [
@@ -249,6 +252,7 @@ def with_habit(habit, run):
     return run
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, ROUNDS | {"members": 1}])
 @pytest.mark.parametrize("habit", [is_schedule_free, computes_a_weight])
 @virtually
@@ -280,6 +284,7 @@ def test_rounds_refuse_a_schedule_free_optimizer_before_they_train(tmp_path):
         run.join(state_dir=tmp_path, bind="127.0.0.1", mdns=False, **ROUNDS)
 
 
+@pytest.mark.ci_cases("fixes_a_bias-rounds")
 @pytest.mark.each_choice
 @both_modes
 @pytest.mark.parametrize("habit", [drops_a_layer, fixes_a_bias])
@@ -379,6 +384,7 @@ def loading(at, steps, kind=torch.optim.Adam):
     return max(float((result[name] - one).norm() / one.norm()) for name, one in loaded.items())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [torch.optim.Adam, torch.optim.SGD])
 @pytest.mark.parametrize(("at", "steps"), [(0, 40), (0, 23), (12, 40)])
 def test_weights_that_are_loaded_after_join_reach_the_result(loops, caplog, kind, at, steps):
@@ -387,6 +393,7 @@ def test_weights_that_are_loaded_after_join_reach_the_result(loops, caplog, kind
     assert ("load weights before join" in caplog.text) == (at == 0)
 
 
+@pytest.mark.extended
 def test_weights_that_are_loaded_too_late_for_that_get_a_warning(loops, caplog):
     loops.together(a=partial(loading, 8, 10), b=partial(loading, 8, 10))
     assert caplog.text.count("load weights before join") == 2
@@ -420,6 +427,7 @@ def test_a_subclass_of_adam_is_averaged_if_it_has_a_step_of_its_own(loops, kind,
     assert found == pytest.approx(end, rel=0.041)  # an update is rounded
 
 
+@pytest.mark.extended
 def test_what_a_forward_pass_edits_inside_lightnings_step_is_averaged(loops, tmp_path):
     def fit(name):
         callback, net = callback_of("lightning", members=3), lightning_net()
@@ -433,6 +441,7 @@ def test_what_a_forward_pass_edits_inside_lightnings_step_is_averaged(loops, tmp
     assert max(loops.together(**{name: partial(fit, name) for name in "abc"})) < 1.1
 
 
+@pytest.mark.ci_cases("True-0.9-None-1")
 @pytest.mark.parametrize(
     ("takes_turns", "beta", "adds", "factor"),
     [(False, 0.9, None, 2), (True, 0.9, None, 1), (False, 0.5, None, 1), (True, 0.5, True, 2)],
@@ -454,6 +463,7 @@ def test_by_default_the_steps_of_a_game_are_averaged(loops, takes_turns, beta, a
     assert loops.together(a=program, b=program)[0] == pytest.approx([factor] * 2, rel=0.05)
 
 
+@pytest.mark.ci_cases("low-beta")
 @pytest.mark.parametrize(
     ("turns", "beta", "train", "momentum"),
     [
@@ -513,6 +523,7 @@ def statuses(loops, options, **runs):
     return loops.together(**{n: partial(status_after, run, options) for n, run in runs.items()})
 
 
+@pytest.mark.extended
 def test_every_member_names_a_mistyped_rate_and_shows_all_side_by_side(loops, caplog):
     text = "b trains at a learning rate of 0.2 and a at 0.02"
     for status in statuses(loops, {}, a=Run(), b=Run(rate=10 * RATE)):
@@ -524,6 +535,7 @@ def test_every_member_names_a_mistyped_rate_and_shows_all_side_by_side(loops, ca
     assert caplog.text.count(text) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.each_choice(shift=1)
 @both_modes
 @pytest.mark.parametrize("level", [lambda step: step / 1000, lambda step: 0.9**step])

@@ -35,6 +35,7 @@ def unequal():
     return loops
 
 
+@pytest.mark.ci_cases
 @slow
 @pytest.mark.parametrize(
     ("at_most", "theirs", "meets"),
@@ -54,6 +55,7 @@ def test_a_fast_member_spreads_its_share_over_the_whole_run(at_most, theirs, mee
     assert status["progress"]["steps"][0]["at_most"] == most
 
 
+@pytest.mark.ci_cases("0.3")
 @slow
 @pytest.mark.parametrize("at_most", [1, 0.3])
 def test_by_steps_it_gets_every_mark(at_most):
@@ -90,6 +92,7 @@ async def killed_after(loops, batches, seen, program):
     await running
 
 
+@pytest.mark.ci_cases("1-15")
 @slow
 @pytest.mark.parametrize(("members", "batches"), [(1, 15), (2, 15), (2, 40)])
 def test_it_holds_across_a_crash_even_if_the_restart_forgets_it(members, batches):
@@ -115,6 +118,7 @@ def test_it_holds_across_a_crash_even_if_the_restart_forgets_it(members, batches
     assert "steps were lost" in " ".join(status["warnings"])
 
 
+@pytest.mark.extended
 @slow
 def test_a_member_that_may_not_take_over_waits_and_then_ends_partial(caplog):
     loops, seen, theirs = unequal(), [], []
@@ -179,6 +183,7 @@ def test_a_restart_that_has_lost_most_steps_ends_partial_until_a_next_run():
     assert following.is_complete
 
 
+@pytest.mark.ci_cases
 @slow
 @pytest.mark.parametrize("faulty", "ab")
 def test_scattered_failures_end_no_member_but_many_make_the_end_partial_for_all(faulty):

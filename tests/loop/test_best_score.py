@@ -27,6 +27,7 @@ def until_it_fails(script):
         script()
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("fails_at", "wait_minutes", "saved", "warning"),
     [
@@ -49,7 +50,7 @@ def test_only_scores_of_the_same_members_are_compared(
     assert "has gone on without" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_newcomer_voids_the_earlier_scores(loops):
     a, b, c = members(loops, "abc")
     play(loops, a, b, c, starts={"c": 3})
@@ -58,6 +59,7 @@ def test_a_newcomer_voids_the_earlier_scores(loops):
     assert (a.saved[0], a.saved[-1]) == (0, 6)
 
 
+@pytest.mark.ci_cases("False-a")
 @pytest.mark.slow
 @pytest.mark.each_choice
 @pytest.mark.parametrize("names", ["a", "ab"])
@@ -134,6 +136,7 @@ def test_a_members_own_score_is_warned_of(loops, caplog):
     assert caplog.text.count("this member's own score") == 1
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     ("meets", "lacking"), [((), ()), pytest.param((0,), ("b",), marks=pytest.mark.slow)]
 )

@@ -105,6 +105,7 @@ def program(seed, target, **options):
     return torch.stack([*found, net.unshared()])
 
 
+@pytest.mark.ci_cases("0-options0")
 @pytest.mark.slow
 @pytest.mark.each_choice
 @pytest.mark.parametrize("options", [{"result": "mean"}, {"members": 2, "steps": 24}])
@@ -245,7 +246,7 @@ def callback_of(library, **options):
     return module.SwarmCallback("loop", name="any", quiet=True, shared=is_shared, **options)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.each_choice
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("fit", [fit_lightning, fit_transformers])
@@ -284,6 +285,7 @@ def fit_with_writing_hooks(loops, tmp_path, fit, order):
     assert other.edited.item() == pytest.approx(35 / 2, abs=0.001)
 
 
+@pytest.mark.ci_cases("2-BatchNorm1d--1")
 @pytest.mark.slow
 @pytest.mark.each_choice
 @pytest.mark.parametrize("order", [1, -1])

@@ -73,7 +73,7 @@ def restore_at_stopped(loops, choice):
         restore_stopped(path, choice)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtually
 def test_rounds_keep_a_denial_and_go_on_from_a_restored_model(loops):
     torch = pytest.importorskip("torch")
@@ -143,7 +143,7 @@ def test_a_file_from_before_a_live_restore_does_not_undo_it(loops):
         np.testing.assert_allclose(node_of(loops, "a").state.x, good, atol=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("was_restored", [False, True])
 @virtually
 def test_loops_behind_a_relay_begin_anew_as_the_refusal_advises(loops, caplog, was_restored):

@@ -39,7 +39,7 @@ def faults_at(loops, name):
 
 
 @pytest.mark.parametrize("mode", ["epochs", "rounds"])
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_flood_is_refused_and_the_run_ends(loops, mode):
     async def flood():
         await asyncio.sleep(2)
@@ -51,7 +51,7 @@ def test_a_flood_is_refused_and_the_run_ends(loops, mode):
     assert all(three(loops, mode, flood))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("mode", ["epochs", "rounds"])
 def test_a_receipt_without_its_sites_signature_is_in_no_seal(loops, mode):
     async def spoil():

@@ -53,6 +53,7 @@ def member(skips=lambda trainer, epoch, batch: False, loader=range(20), after=la
     return trainer.seen
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "skips",
     [

@@ -19,6 +19,7 @@ def trio(**given):
     return [Script(name, wait_for=3, **given) for name in "abc"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("signs", [extended_case(False), True])
 def test_a_fast_member_takes_the_steps_that_a_slow_one_lacks(signs):
     loops = Loops(signs=signs)
@@ -32,12 +33,14 @@ def test_a_fast_member_takes_the_steps_that_a_slow_one_lacks(signs):
     assert seconds < 300 * 0.02 + 1
 
 
+@pytest.mark.extended
 def test_the_sealed_model_is_the_mean_of_all_steps(loops):
     scripts = trio()
     play(loops, *scripts)
     assert scripts[0].result[:3] == pytest.approx([len(one.seen) / 3 for one in scripts], rel=0.02)
 
 
+@pytest.mark.extended
 def test_tiny_fast_members_do_not_use_up_the_run_of_a_large_one(loops):
     loops.host("a", 0.04)
     large, tiny = Script("a", 30, wait_for=2), Script("b", 1, wait_for=2)
@@ -45,6 +48,7 @@ def test_tiny_fast_members_do_not_use_up_the_run_of_a_large_one(loops):
     assert len(large.seen) >= 0.9 * 150
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("count", "warnings"), [(5, 0), (8, 2)])
 def test_each_member_warns_once_of_unequal_counts_of_epochs(loops, caplog, count, warnings):
     a, b = Script("a", 30, wait_for=2), Script("b", 20, count, wait_for=2)
@@ -53,6 +57,7 @@ def test_each_member_warns_once_of_unequal_counts_of_epochs(loops, caplog, count
     assert caplog.text.count(f"b asks for {count} epochs and a for 5") == warnings
 
 
+@pytest.mark.extended
 def test_wait_for_holds_the_start_of_all(loops, caplog):
     a, b, c = Script("a", wait_for=3), Script("b", wait_for=3), Script("c")
     play(loops, a, b, c, starts={"c": 20})
@@ -69,6 +74,7 @@ def test_members_that_do_not_come_are_an_error(loops):
     loops.together(a=program)
 
 
+@pytest.mark.extended
 def test_a_late_member_joins_the_schedule_and_is_told_what_is_left(loops, caplog):
     a, b = Script("a", 40), Script("b", 40)
     play(loops, a, b, starts={"b": 2})
@@ -77,12 +83,14 @@ def test_a_late_member_joins_the_schedule_and_is_told_what_is_left(loops, caplog
     assert caplog.text.count("of the run is left; with wait_for=2") == 1
 
 
+@pytest.mark.extended
 def test_a_late_member_that_has_wait_for_is_not_advised_to_give_it(loops, caplog):
     play(loops, Script("a", 40), Script("b", 40, wait_for=2), starts={"b": 2})
     assert "of the run is left\n" in caplog.text
     assert "with wait_for" not in caplog.text
 
 
+@pytest.mark.extended
 def test_members_behind_nats_share_one_progress_through_a_host(loops):
     loops.host("a", 0.1), loops.host("b", 0.3)
     start = add_host(loops)
@@ -93,6 +101,7 @@ def test_members_behind_nats_share_one_progress_through_a_host(loops):
     assert (len(a.seen), len(b.seen)) == pytest.approx((150, 50), abs=12)
 
 
+@pytest.mark.extended
 def test_a_long_validation_skips_epochs_but_never_the_last(loops):
     a = Script("a", wait_for=2, options={"wait_minutes": 0.1})  # then it goes on without b
     b = Script("b", wait_for=2, after_epoch=lambda swarm, epoch: sleep(10))
@@ -102,6 +111,7 @@ def test_a_long_validation_skips_epochs_but_never_the_last(loops):
     assert b.epochs == [0, 4]
 
 
+@pytest.mark.extended
 def test_a_break_ends_the_run_for_all(loops):
     a, b, c = trio()
     b.after_epoch = lambda swarm, epoch: epoch == 1
@@ -110,6 +120,7 @@ def test_a_break_ends_the_run_for_all(loops):
     assert max(a.progress) < 0.6
 
 
+@pytest.mark.extended
 def test_a_time_limit_ends_the_run_for_all(loops):
     a, b, c = trio(batches=1000)
     a.options = {"minutes": 0.03}
@@ -117,6 +128,7 @@ def test_a_time_limit_ends_the_run_for_all(loops):
     assert have_one_result(a, b, c)
 
 
+@pytest.mark.extended
 def test_an_exception_is_an_absence_and_the_end_is_partial(loops):
     a, b, c = trio()
     c.after_epoch = lambda swarm, epoch: 1 / 0
@@ -131,6 +143,7 @@ def test_an_exception_is_an_absence_and_the_end_is_partial(loops):
     assert "the result is partial, as c did not sign it" in a.partial
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("loses_state", [False, True])
 def test_the_others_pause_until_a_large_member_is_back(loops, caplog, loses_state):
     options = {"checkpoint_every_s": 1.0}
@@ -151,6 +164,7 @@ def test_the_others_pause_until_a_large_member_is_back(loops, caplog, loses_stat
     assert 50 < len(large.seen) < 230
 
 
+@pytest.mark.extended
 def test_the_others_give_up_on_a_large_member(loops):
     large, small = Script("a", 60, 5, 2), Script("b", 5, 5, 2, {"wait_minutes": 0.2})
     loops.world.loop.call_at(1, loops.world.kill, loops.host("a"))
@@ -169,6 +183,7 @@ def again(loops, *rounds):
     return play(loops, meanwhile=in_turn)
 
 
+@pytest.mark.extended
 def test_scripts_that_resume_a_finished_run_begin_the_next_one(loops):
     first, second = [Script(name, wait_for=2) for name in "ab"], trio()
     for one in second:
@@ -179,6 +194,7 @@ def test_scripts_that_resume_a_finished_run_begin_the_next_one(loops):
     assert second[0].epochs == [0, 1, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_a_partial_end_is_completed_when_all_start_again(loops):
     first, second = trio(), trio()
     loops.world.loop.call_at(1, loops.world.kill, loops.host("c"))
@@ -189,6 +205,7 @@ def test_a_partial_end_is_completed_when_all_start_again(loops):
     assert len(second[2].seen) > 40
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{"next_run": True}, {"resume": False}])
 def test_a_partial_end_can_be_left_behind(loops, options):
     second = [Script(name, wait_for=2, options=options) for name in "ab"]
@@ -232,6 +249,7 @@ def test_a_restart_with_only_the_remaining_epochs_is_refused(loops):
     assert loops.together(a=program) == [40]
 
 
+@pytest.mark.extended
 def test_a_small_member_pauses_while_a_large_one_stalls(loops, caplog):
     large = Script("a", wait_for=2, after_epoch=lambda swarm, epoch: epoch == 0 and sleep(12))
     small = Script("b", 4, wait_for=2)
@@ -263,6 +281,7 @@ def test_a_step_after_the_last_batch_enters_the_result(loops):
     assert loops.together(a=program) == [30]
 
 
+@pytest.mark.extended
 def test_a_loop_without_epochs_is_named_and_holds_nobody_up(loops, caplog):
     loops.host("a", 0.4), loops.host("b", 0.4)
     a = Script("a")
@@ -313,6 +332,7 @@ def test_progress_without_epochs_is_no_silent_zero(loops):
     loops.together(a=program)
 
 
+@pytest.mark.extended
 def test_the_status_tells_the_epoch_and_the_time_left(loops):
     told = []
     a = Script("a", 100, after_epoch=lambda swarm, _: told.append(swarm.status()["progress"]))
@@ -335,6 +355,7 @@ def test_next_run_in_a_repeated_command_does_not_drop_an_unfinished_run(loops, c
     assert "run 1 has not ended, so it goes on" in caplog.text
 
 
+@pytest.mark.extended
 def test_the_wait_for_an_absent_member_counts_from_its_departure(loops):
     loops.host("a", 0.5), loops.host("b", 0.5)
     small = Script("b", 4, 5, 2, {"wait_minutes": 0.2})
@@ -352,6 +373,7 @@ def test_the_wait_for_an_absent_member_counts_from_its_departure(loops):
     assert small.end["share"] == 1
 
 
+@pytest.mark.extended
 def test_counts_that_a_host_still_holds_do_not_shorten_a_fresh_start(loops):
     devices = [loops.host(name, 0.2) for name in "ab"]
     loops.world.loop.call_at(0.1, add_host(loops))

@@ -79,6 +79,7 @@ def test_alone_it_is_the_plain_script_bit_for_bit(loops, schedule, when, habits)
     assert loops.together(a=script) == [script(is_joined=False)]
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 2])
 def test_unequal_members_go_through_the_whole_schedule_and_end_alike(loops, every):
@@ -114,7 +115,7 @@ def steps(swarm, model, optimizer, epoch):
         swarm.step()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_seal_has_the_rows_of_each_loader_and_the_last_scores(loops):
     def program(rows):
         model, optimizer, loader = parts(80)

@@ -71,6 +71,7 @@ def test_alone_it_resumes_as_the_plain_trainer(loops, tmp_path, library):
     assert (again.weights, again.rates) == (plain.weights, plain.rates)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("library", "options"),
     [
@@ -100,6 +101,7 @@ def test_unequal_trainers_follow_one_schedule_to_one_model(loops, tmp_path, libr
     assert [one.test_rows for one in receipts] == [6, 6]
 
 
+@pytest.mark.extended
 def test_a_slow_trainer_does_the_share_of_its_plan_that_is_asked_for(loops, tmp_path):
     fast, slow = pair(loops, tmp_path, HF, joins={"wait_for": 2, "at_least": 0.75})
     loops.together(fast=fast, slow=slow)
@@ -107,6 +109,7 @@ def test_a_slow_trainer_does_the_share_of_its_plan_that_is_asked_for(loops, tmp_
     assert slow.steps >= 0.75 * STEPS
 
 
+@pytest.mark.ci_cases("True-lightning")
 @pytest.mark.each_choice
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("resumes", [False, True])
@@ -132,6 +135,7 @@ def test_a_fast_trainer_goes_on_after_an_interruption(loops, tmp_path, caplog, l
     assert "not from this node's checkpoint" not in caplog.text
 
 
+@pytest.mark.ci_cases("lightning")
 @pytest.mark.parametrize("library", BOTH)
 def test_early_stopping_ends_the_run_for_all(loops, tmp_path, library):
     module = pytest.importorskip(library, reason=f"{library} is not installed")
@@ -152,6 +156,7 @@ def test_early_stopping_ends_the_run_for_all(loops, tmp_path, library):
     assert fast.saved(fast.steps) == fast.weights
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.parametrize("members", [1, 2])
 def test_what_a_hook_writes_after_an_evaluation_stays(loops, tmp_path, members):
     transformers = pytest.importorskip(HF, reason=f"{HF} is not installed")
@@ -223,6 +228,7 @@ def test_other_callbacks_see_the_epochs_that_the_script_has_given(loops, tmp_pat
     assert fit.trainer.train().global_step == STEPS
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.parametrize("reloads", [0, 1])
 def test_lightning_goes_round_its_loader_whatever_the_epochs(loops, tmp_path, reloads):
     lightning = pytest.importorskip(LIGHTNING, reason=f"{LIGHTNING} is not installed")

@@ -115,6 +115,7 @@ thread.start(), thread.join()
 """
 
 
+@pytest.mark.extended
 def test_a_partial_result_that_ends_a_side_thread_gives_its_process_the_status(tmp_path):
     command = [sys.executable, "-c", IN_A_THREAD]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)

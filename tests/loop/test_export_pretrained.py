@@ -107,6 +107,7 @@ def with_other_setting():
     return peft.get_peft_model(type(load()).from_pretrained("base", rms_norm_eps=0.1), lora())
 
 
+@pytest.mark.ci_cases("second_is_active-False", "added_to_changed-True")
 @pytest.mark.parametrize(
     ("make", "has_base"),
     [
@@ -131,6 +132,7 @@ def test_an_adapter_comes_with_its_base_unless_that_is_the_published_one(tmp_pat
         torch.testing.assert_close(loaded.eval()(TOKENS).logits, model(TOKENS).logits)
 
 
+@pytest.mark.extended
 def test_an_overwritten_folder_keeps_no_base_of_the_export_before():
     train(merged(), state_dir="first")
     export("first", "out", "--pretrained")
@@ -147,6 +149,7 @@ def test_a_large_base_is_loaded_again_also_from_another_folder(tmp_path, monkeyp
     torch.testing.assert_close(load(tmp_path / "out")(TOKENS).logits, model(TOKENS).logits)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("large")
 def test_an_adapter_of_a_loop_by_epochs_is_exported_and_the_loop_can_run_again():
     for _ in range(2):

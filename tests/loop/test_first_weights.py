@@ -118,7 +118,7 @@ def test_a_random_buffer_that_differs_is_named_during_the_wait(loops, caplog):
     assert all("other values in 'projection'" in text for text in (errors[0], caplog.text))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_member_that_finds_nobody_is_told_that_the_run_may_be_over(loops, caplog):
     loops.together(a=partial(begin, "a", network(), wait_minutes=2))
     assert caplog.text.count("If they have ended the run already") == 1

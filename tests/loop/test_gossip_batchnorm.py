@@ -65,6 +65,7 @@ def warnings_of(site):
     return "\n".join(site.status["warnings"])
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     "dtype", [torch.float32, pytest.param(torch.bfloat16, marks=pytest.mark.slow)]
 )
@@ -78,7 +79,7 @@ def test_members_train_the_model_that_is_served(dtype):
     assert warnings_of(a).count("freeze_batchnorm = true may score higher") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [
@@ -107,7 +108,7 @@ def test_a_loop_that_is_alone_keeps_plain_layers(train):
     assert a.means == pytest.approx([0] * a.steps, abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_like_data_get_no_warning():
     class Drawing(Site):
         def step(self, swarm):
@@ -119,7 +120,7 @@ def test_like_data_get_no_warning():
     assert "BatchNorm" not in warnings_of(a)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("train", [{}, FREEZE])
 def test_a_restarted_member_goes_on_as_it_was_even_without_peers(train):
     loops, a = world(), Site(0, train=train)
@@ -134,7 +135,7 @@ def test_a_restarted_member_goes_on_as_it_was_even_without_peers(train):
     assert again.means == pytest.approx([a.means[-1]] * 20, abs=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("train", [{}, FREEZE])
 def test_a_shown_model_and_a_copy_have_ordinary_layers(train):
     class Showing(Site):
@@ -163,7 +164,7 @@ def test_the_key_freezes_the_layers_at_the_mean_statistics_and_clips_the_gradien
     assert "BatchNorm" not in warnings_of(a)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_neither_a_newcomer_nor_a_recalibration_moves_frozen_statistics():
     class Recalibrating(Site):
         def step(self, swarm):
@@ -184,7 +185,7 @@ def test_neither_a_newcomer_nor_a_recalibration_moves_frozen_statistics():
     assert late.means[-1] == pytest.approx(a.means[-1] + 100 / 3, rel=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_newcomer_corrects_at_once_and_so_does_not_pull_the_statistics_to_its_own():
     loops, a, late = world(), Site(0, 120), Site(4, 30)
 
@@ -207,14 +208,14 @@ def test_members_whose_keys_differ_are_told_so(train, word):
     assert f"BatchNorm is {word} here and corrected at a" in warnings_of(b)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_beside_a_member_that_does_not_correct_both_normalise_as_that_one_does():
     a, b = world().together(a=Site(0), b=Site(8, 140, train={"freeze_batchnorm": False}))
     assert a.means[-1] == pytest.approx(-8 / 3, abs=0.4)
     assert b.means[-1] == pytest.approx(0, abs=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("train", "mean"), [({}, -0.8), (FREEZE, -4 / 3)])
 def test_a_large_model_that_the_node_reads_in_place_does_the_same(train, mean, monkeypatch):
     monkeypatch.setattr("p2pfl.loop.background.learner.PART_VALUES", 0)
@@ -223,7 +224,7 @@ def test_a_large_model_that_the_node_reads_in_place_does_the_same(train, mean, m
     assert a.served == pytest.approx(a.means[-1], abs=0.03)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:::lightning.*")  # its advice and deprecations
 def test_lightning_is_corrected_between_its_validations(tmp_path):
     lightning = pytest.importorskip("lightning")
@@ -274,7 +275,7 @@ def test_a_layer_that_cannot_be_corrected_is_warned_of():
     assert "a layer runs where it cannot be corrected" in warnings_of(a)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_by_epochs_takes_the_layers_over():
     class Planning(Site):
         def then(self, swarm):

@@ -61,12 +61,14 @@ def test_a_mark_tells_another_draw_but_not_a_few_steps():
     assert not mark_of([np.zeros((20, 20), np.float32)])
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("members", [2, pytest.param(6, marks=pytest.mark.slow)])
 def test_all_go_on_from_one_draw(loops, members):
     firsts = [drawn(seed) for seed in range(members)]
     assert_all_have_one_draw(loops.together(**programs_of(firsts)), firsts)
 
 
+@pytest.mark.ci_cases("full")
 @pytest.mark.slow
 @pytest.mark.parametrize("topology", ["ring", "full"])
 def test_a_model_that_is_fetched_in_parts_has_one_draw(topology):
@@ -76,7 +78,7 @@ def test_a_model_that_is_fetched_in_parts_has_one_draw(topology):
     assert_all_have_one_draw(loops.together(**programs), firsts)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_members_behind_nats_get_one_draw_through_their_host(loops):
     firsts = [drawn(seed) for seed in range(3)]
     programs = programs_of(firsts, steps=300, pause_s=0.02)
@@ -91,6 +93,7 @@ def test_members_behind_nats_get_one_draw_through_their_host(loops):
     assert_all_have_one_draw(loops.play(script), firsts)
 
 
+@pytest.mark.ci_cases("2-seeds0")
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [(0, 1), (1, 0)])
 @pytest.mark.parametrize("speed", [2, 2.5, 4])
@@ -118,7 +121,7 @@ def test_equal_first_weights_are_not_replaced(loops, caplog):
     assert caplog.text.count("first weights differ") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_member_keeps_its_own_model_if_the_wanted_one_is_gone():
     loops = Loops(conditions=Conditions(shared_bytes_per_s=5e3))
     firsts, ages = [drawn(seed, 300) for seed in range(2)], []
@@ -193,7 +196,7 @@ def after_a_broken_download(firsts, newcomer):
     return loops.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_model_that_was_kept_after_all_counts_for_its_steps():
     firsts = [drawn(seed, 300) for seed in range(3)]
     assert sources_of(after_a_broken_download(firsts, (firsts[2], 100)), firsts) == {1}

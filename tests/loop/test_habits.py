@@ -39,6 +39,7 @@ def test_every_habit_is_drawn():
     assert {habit for seed in SEEDS for habit in drawn(seed)} == set(HABITS)
 
 
+@pytest.mark.ci_cases("3-rounds")
 @pytest.mark.slow
 @pytest.mark.each_choice
 @pytest.mark.parametrize("options", [{}, {"members": 3, "steps": STEPS}], ids=["gossip", "rounds"])

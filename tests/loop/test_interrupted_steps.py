@@ -58,7 +58,7 @@ def test_a_break_at_one_member_ends_the_steps_of_all(loops):
     assert a.result == b.result
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_member_takes_no_steps_while_most_of_the_others_are_away(loops):
     a, b, c = steppers(loops, "abc", count=20, options={"wait_minutes": 0.5})
     for name in "bc":

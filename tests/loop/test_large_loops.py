@@ -67,6 +67,7 @@ def counting(size, steps):
     return Loops().together(a=partial(program, 0), b=partial(program, 1))
 
 
+@pytest.mark.extended
 @every_size
 def test_an_exchange_carries_the_latest_steps_of_both_sides(size):
     for _, in_node, taken in counting(size, 140):
@@ -83,6 +84,7 @@ def test_a_flow_reaches_the_model_at_its_next_step(size):
         assert all(in_model[1:] >= in_node[:-1] - 1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.each_choice(shift=1)
 @pytest.mark.parametrize("size", [SIZES["small"], SIZES["lean"]])
 @pytest.mark.parametrize("evaluates", [False, True])
@@ -117,6 +119,7 @@ def test_no_step_and_no_end_waits_for_a_peer_in_a_long_step_or_an_evaluation(siz
     assert learnt > 0.5  # its node has mixed meanwhile
 
 
+@pytest.mark.extended
 def test_the_rule_is_the_same_below_and_above_a_million_weights():
     def program(size):
         # with the codec left open, only the smaller model would begin with a trial of the line
@@ -133,6 +136,7 @@ def test_the_rule_is_the_same_below_and_above_a_million_weights():
     assert above[1:] == below[1:]
 
 
+@pytest.mark.extended
 def test_loops_with_other_optima_meet_between_them_and_end_with_one_shared_model():
     def program(target):
         model, optimizer, swarm = joined(SIZES["large"])
@@ -151,6 +155,7 @@ def test_loops_with_other_optima_meet_between_them_and_end_with_one_shared_model
         assert sorted(provenance.contributors.values()) == ["a", "b"]
 
 
+@pytest.mark.extended
 def test_loops_learn_how_far_each_others_schedulers_have_decayed():
     def program(factor):
         model, optimizer, swarm = joined(SIZES["large"], torch.optim.SGD)

@@ -85,6 +85,7 @@ def test_the_score_of_a_member_that_came_after_the_last_barrier_is_not_best(loop
     assert "has gone on without" not in caplog.text
 
 
+@pytest.mark.ci_cases("ab-True")
 @pytest.mark.slow
 @pytest.mark.parametrize(("names", "sleeps"), [("ab", True), ("ab", False), ("abc", False)])
 def test_a_member_that_returns_after_the_end_does_not_claim_the_result(

@@ -30,6 +30,7 @@ def needed_copies(tmp_path, monkeypatch):
     return needed
 
 
+@pytest.mark.extended
 def test_a_loop_in_16_bits_needs_more_since_it_cannot_lend_its_model(needed_copies):
     assert needed_copies(torch.optim.SGD, torch.bfloat16) > needed_copies(torch.optim.SGD)
 
@@ -40,6 +41,7 @@ def test_moments_in_bfloat16_count_again_since_checkpoints_copy_them(needed_copi
     assert adam == pytest.approx(sgd + 1 + 4, abs=0.05)
 
 
+@pytest.mark.extended
 def test_a_loop_has_gradients_even_if_it_shows_no_optimizer(needed_copies):
     assert needed_copies(None) == needed_copies(torch.optim.SGD)
 

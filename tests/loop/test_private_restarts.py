@@ -36,6 +36,7 @@ def interrupted(member, epochs=2, **terms):
                 member.train(swarm, batch)
 
 
+@pytest.mark.ci_cases("Adam-RMSprop")
 @pytest.mark.parametrize(
     ("first", "second"), [("Adam", "Adam"), ("SGD", "SGD"), ("Adam", "RMSprop")]
 )
@@ -59,6 +60,7 @@ def test_opacus_goes_on_with_the_moments_that_fit_its_optimizer(first, second):
     assert restored == (saved if first == second else [])
 
 
+@pytest.mark.ci_cases("gossip-True")
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("mode", ["epochs", "gossip", "rounds"])
 def test_the_accountant_gets_the_steps_that_it_lacks(
@@ -151,6 +153,7 @@ def crash_beside(other, steps, first, second, after):
     loops.play(both)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["hooks", "own"])
 def test_resume_false_renews_nothing_in_a_run_that_the_others_go_on_with(kind, join_with, tmp_path):
     join_with(resume=False)
@@ -160,6 +163,7 @@ def test_resume_false_renews_nothing_in_a_run_that_the_others_go_on_with(kind, j
     assert {one.fact("noise") for one in a.seal.receipts} == {"Opacus" if kind == "hooks" else ""}
 
 
+@pytest.mark.ci_cases("hooks-6")
 @pytest.mark.parametrize(("kind", "epochs"), [("plain", 3), ("hooks", 3), ("hooks", 6)])
 def test_resume_false_lifts_no_limit_of_a_shared_run(kind, epochs, join_with, tmp_path, caplog):
     join_with(resume=False)
@@ -216,6 +220,7 @@ def with_transformers(folder, script):
     script.swarm = callback.swarm
 
 
+@pytest.mark.ci_cases("6-lightning", "12-transformers")
 @pytest.mark.parametrize("library", ["lightning", "transformers"])
 @pytest.mark.parametrize("after", [6, STEPS])
 def test_a_fast_trainer_keeps_to_its_plan_despite_a_crash(library, after, tmp_path):

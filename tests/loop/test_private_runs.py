@@ -99,6 +99,7 @@ class Member:
         self.status, self.seal = swarm.status(), swarm.provenance.sealed.seal
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("kind", ["own", "hooks", "ghost", "hooks pieces", "ghost pieces"])
 def test_a_fast_member_takes_its_plan_and_no_more_despite_a_crash(kind, tmp_path):
     loops, a, b = unequal(), Member("a", kind, tmp_path), Member("b", kind, tmp_path)
@@ -121,6 +122,7 @@ def test_a_fast_member_takes_its_plan_and_no_more_despite_a_crash(kind, tmp_path
         assert b.status["own_steps"] == STEPS
 
 
+@pytest.mark.extended
 def test_private_steps_begin_at_the_common_model_even_after_a_wait(tmp_path, monkeypatch):
     is_common, step = [], Sharing.step
 
@@ -133,6 +135,7 @@ def test_private_steps_begin_at_the_common_model_even_after_a_wait(tmp_path, mon
     assert sum(is_common) >= 2 * (STEPS - 2)  # each has to ask first
 
 
+@pytest.mark.ci_cases("ghost pieces-own-plain")
 @pytest.mark.parametrize(
     ("kind", "test", "peer"),
     [
@@ -171,6 +174,7 @@ def test_a_record_changes_no_byte_if_no_gradient_passes(kind, test, peer, tmp_pa
     assert (one == other) == (test == "own")
 
 
+@pytest.mark.extended
 def test_in_a_mix_a_slow_private_member_does_its_whole_plan_and_each_states_its_own(tmp_path):
     kinds = {"a": "plain", "b": "own", "c": "hooks"}
     members = {name: Member(name, kind, tmp_path, wait_for=3) for name, kind in kinds.items()}
@@ -260,6 +264,7 @@ def test_who_asks_for_the_guard_is_told_that_it_is_off(train, tmp_path, monkeypa
     assert ("train.guard does nothing" in caplog.text) == bool(train)
 
 
+@pytest.mark.extended
 def test_all_are_told_that_the_best_model_ignores_a_withheld_score(tmp_path, caplog):
     a, b = Member("a", "own", tmp_path), Member("b", "plain", tmp_path)
     Loops().together(a=partial(a, meets=True), b=partial(b, meets=True))
@@ -342,6 +347,7 @@ def test_unlisted_classes_stay_here_and_stop_a_run(kind, listed, tmp_path, monke
     assert "measles" not in "".join(sent)
 
 
+@pytest.mark.extended
 def test_a_private_loop_without_listed_classes_is_refused_and_keeps_its_budget(tmp_path):
     def member(name):
         data = torch.utils.data.TensorDataset(X, Y)

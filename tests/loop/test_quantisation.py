@@ -48,6 +48,7 @@ def calibrated_buffers(model):
     return [one.tolist() for one in model.buffers()]
 
 
+@pytest.mark.ci_cases("rounds")
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["epochs", "gossip", "rounds"])
 def test_it_trains_and_equal_batches_make_the_observers_equal(mode, caplog):

@@ -275,7 +275,7 @@ def test_the_final_model_has_what_was_mixed_in_while_the_node_stopped(join, tmp_
     assert model.w.tolist() == choose_model(tmp_path / "a").saved.weights.tolist() == [5, 5]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_after_rounds_a_loop_that_gossips_ends_with_what_an_export_gives(loops):
     def both_in_turn():
         outcome = rounds.loop([1.0, 0.0])()
@@ -355,6 +355,7 @@ def test_the_checkpoint_that_a_trainer_resumes_from_wins(tmp_path, fit):
     assert (model.seen[0], model.w[0].item()) == (5, 20)
 
 
+@pytest.mark.ci_cases("fit_transformers-options1")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("fit", "options"),

@@ -111,7 +111,7 @@ def test_a_model_that_a_new_one_has_displaced_outlasts_the_history(loops):
     assert trained(loops.host("a").disk.models[kept.id].saved.weights) == {(0, "a")}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_device_without_its_state_takes_a_peers_model_only_in_the_same_run(loops):
     async def anew(run, number):
         loops.world.wipe(loops.host("a"))
@@ -128,7 +128,7 @@ def test_a_device_without_its_state_takes_a_peers_model_only_in_the_same_run(loo
     loops.play(both)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("wait_for", [None, 2])
 def test_a_relay_gives_no_earlier_fold_to_devices_without_their_state(loops, caplog, wait_for):
     def member(name, number):

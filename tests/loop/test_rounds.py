@@ -124,7 +124,7 @@ def test_a_script_that_waits_for_nobody_trains_apart_from_rounds(caplog, stray, 
     assert "this run goes on without a, b, since only a, b has joined with members=" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_loop_that_has_left_before_the_start_is_not_waited_for(loops):
     def impatient():
         with pytest.raises(LockstepError, match="has not begun"):
@@ -156,7 +156,7 @@ class Network(nn.Sequential):
         return nn.functional.cross_entropy(scores, torch.full((8,), label))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_bits_depend_neither_on_speeds_nor_on_the_line_nor_on_the_nodes_ids():
     def weights(seed, step_s, conditions=None):
         loops = Loops(seed, conditions)
@@ -383,7 +383,7 @@ def test_a_late_member_is_waited_for_and_the_other_says_so(loops, caplog):
     assert "waiting for 1 more member; here: a" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_slow_member_is_named_once_a_minute_and_not_in_every_round(loops, caplog):
     loops.together(a=loop(EAST), b=loop(NORTH, after_step=lambda *_: sleep(2)))
     assert caplog.messages == ["waiting for b to end this round, 30 min at most"]

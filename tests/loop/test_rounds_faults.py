@@ -183,7 +183,7 @@ def test_a_member_that_fails_after_its_last_step_holds_nobody_up(loops):
     assert loops.world.loop.now_s < 10
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_node_that_gossips_cannot_change_the_model(loops):
     def gossiping():
         sleep(2)
@@ -200,7 +200,7 @@ def test_a_node_that_gossips_cannot_change_the_model(loops):
     assert a.model.w.tolist() == near(SUM)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("host_trains", [False, True])
 def test_members_behind_nats_train_through_their_host(host_trains):
     loops = Loops(signs=True)
@@ -239,6 +239,7 @@ def test_a_round_costs_under_a_seventh_of_the_model(loops):
     assert loops.host("a").bytes_out < 2 * a.weights.nbytes / 7
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 1, extended_case(2)])
 def test_loss_kills_and_returns_end_in_one_model(seed):

@@ -91,6 +91,7 @@ def fit_lightning(folder, others=(), steps=None, logs="val_loss", **options):
     return model, callback.swarm
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("fit", [fit_transformers, fit_lightning])
 def test_a_trainer_counts_its_optimizer_steps_and_signs_with_its_score(loops, tmp_path, fit):
     library = fit.__name__.removeprefix("fit_")
@@ -137,6 +138,7 @@ def receipt_of_a(loops, program):
     return next(one for one in peer.seal.receipts if one.name == "a")
 
 
+@pytest.mark.extended
 def test_the_score_of_an_average_of_the_weights_is_not_signed(loops, tmp_path, caplog):
     lightning = pytest.importorskip("lightning", reason="lightning is not installed")
     averaging = lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.9)

@@ -179,6 +179,7 @@ def with_a_restart(script, fails_after):
     return [rates for _, rates in before + script.rates]
 
 
+@pytest.mark.ci_cases("6", "7", "16", "17")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(18))
 def test_alone_a_drawn_script_is_the_plain_one_also_after_a_restart(loops, seed):
@@ -203,6 +204,7 @@ def follows(script, plain, slack):
     return True
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("seed", seeds(first=20, slow=2, extended=4))
 def test_unequal_members_have_the_plain_rates_of_the_progress(loops, seed):
     loops.host("a", 0.1), loops.host("b", 0.3)

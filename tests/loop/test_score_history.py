@@ -12,7 +12,7 @@ from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import join, virtually
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_history_survives_a_crash_and_names_who_was_lacking(loops):
     a, b, c = (Meeter(name, count=8, options={"checkpoint_every_s": 1.0}) for name in "abc")
     for name in "abc":

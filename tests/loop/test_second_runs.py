@@ -69,6 +69,7 @@ def test_the_report_says_what_each_run_began_from_also_after_a_crash(script, tmp
     assert "goes on from the model" not in (tmp_path / "third.html").read_text("utf-8")
 
 
+@pytest.mark.extended
 def test_the_best_model_is_that_of_the_present_experiment(script, tmp_path):
     def listed():
         return json_output("models", tmp_path)["models"]
@@ -86,6 +87,7 @@ def test_the_best_model_is_that_of_the_present_experiment(script, tmp_path):
     assert first["id"] in [model["id"] for model in listed()]
 
 
+@pytest.mark.extended
 def test_a_model_of_another_width_begins_anew_and_the_earlier_one_is_kept(script, tmp_path):
     script()
     earlier = json_output("report", tmp_path)["model_id"]

@@ -41,10 +41,12 @@ def beside_a_peer(program, shape=(100, 150)):
     return np.linalg.lstsq(ways, (weights - start).ravel(), rcond=None)[0][0] / (0.1 * STEPS)
 
 
+@pytest.mark.extended
 def test_a_loop_that_closes_leaves_its_peer_half_of_its_steps_in_all_directions():
     assert beside_a_peer(lambda *_: None) > 0.4
 
 
+@pytest.mark.extended
 def test_it_does_so_also_after_many_exchanges_without_a_step():
     """Those of `sync` carry only parts of a large model, so they are no substitute."""
 
@@ -78,6 +80,7 @@ def test_it_waits_for_a_busy_peer_only_if_that_will_be_free_in_time(busy_s, is_a
     assert (waits_s[0] > 3) == is_awaited
 
 
+@pytest.mark.extended
 def test_it_sends_more_than_two_parts_where_the_link_turns_out_faster_than_it_seemed():
     def program(swarm, _):
         node = swarm._session.thread.node
@@ -87,6 +90,7 @@ def test_it_sends_more_than_two_parts_where_the_link_turns_out_faster_than_it_se
     assert beside_a_peer(program) > 0.4
 
 
+@pytest.mark.extended
 def test_it_does_not_wait_for_a_peer_that_it_cannot_call():
     def program(swarm, _):
         node = swarm._session.thread.node
@@ -99,6 +103,7 @@ def test_it_does_not_wait_for_a_peer_that_it_cannot_call():
     beside_a_peer(program)
 
 
+@pytest.mark.extended
 def test_sync_waits_for_exchanges_of_its_own_while_that_of_a_cycle_awaits_its_turn():
     def program(swarm, weights):
         _, own, _ = first_weights_and_ways(weights.shape)

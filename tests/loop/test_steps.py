@@ -26,6 +26,7 @@ def test_alone_it_is_range(loops, every):
     assert ending(loops) == "all steps are done"
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("every", [1, 3, 20])
 def test_each_member_gets_each_multiple_and_the_step_before_it_once(loops, every):
@@ -40,7 +41,7 @@ def test_each_member_gets_each_multiple_and_the_step_before_it_once(loops, every
     assert ending(loops) == "all steps are done"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_fast_member_takes_over_the_steps_of_a_slow_one(loops):
     loops.host("a", 0.05), loops.host("b", 0.15)
     fast, slow = stepper("a", 2, batches=20), stepper("b", 2, batches=20)

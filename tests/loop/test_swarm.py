@@ -62,7 +62,7 @@ class Loop:
                 swarm.step(loss)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtually
 def test_two_loops_with_five_digits_each_learn_all_ten(loops):
     low, high = Loop(0, Y < 5), Loop(1, Y >= 5)
@@ -254,7 +254,7 @@ def test_a_mistake_is_one_sentence(join, mistake, message):
         mistake(join)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("end", "code"), [("pass", 0), ("1 / 0", 1), ("signal.raise_signal(2)", -signal.SIGINT)]
 )

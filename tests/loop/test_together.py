@@ -22,7 +22,7 @@ def three(loops, **terms):
     return [Meeter(name, **terms) for name in "abc"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.each_choice
 @both_ways
 @pytest.mark.parametrize("has_host", [False, True])
@@ -49,7 +49,7 @@ def test_meetings_lose_no_training_of_arrays(loops):
     assert sum(a.result) >= 0.48 * sum(steps)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_member_that_is_slow_to_go_on_skips_no_meeting(loops):
     def program(pause_s):
         weights, met = np.zeros(2), []
@@ -65,7 +65,7 @@ def test_a_member_that_is_slow_to_go_on_skips_no_meeting(loops):
     assert loops.together(a=lambda: program(0), b=lambda: program(2)) == [[1] * 4] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("by_steps", [extended_case(False), True])
 def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, by_steps):
     a, b, c = three(loops, by_steps=by_steps)
@@ -77,7 +77,7 @@ def test_a_script_that_never_meets_is_named_once_and_not_awaited(loops, caplog, 
     assert caplog.text.count("the score lacks c") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("by_steps", [False, extended_case(True)])
 def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog, capsys, by_steps):
     a, b, c = three(loops, by_steps=by_steps, count=12, options={"checkpoint_every_s": 1.0})
@@ -106,7 +106,7 @@ def test_the_others_go_on_after_a_crash_and_the_member_joins_again(loops, caplog
     assert "has gone on without" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_members_get_their_last_epoch_if_a_late_one_ends_the_run_during_a_meeting(loops):
     for name, step_s in zip("abc", (0.1, 0.1, 0.02), strict=True):
         loops.host(name, step_s)
@@ -130,7 +130,7 @@ def test_all_get_one_mean_if_the_time_is_up_while_only_one_waits_in_a_meeting(lo
     assert a.models == b.models == c.models
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_stalled_script_is_awaited_for_wait_minutes_and_then_gets_the_others_number(
     loops, caplog
 ):
@@ -142,7 +142,7 @@ def test_a_stalled_script_is_awaited_for_wait_minutes_and_then_gets_the_others_n
     assert "has missed a meeting" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("by_steps", [False, extended_case(True)])
 def test_all_break_at_one_meeting_and_the_end_is_complete(loops, by_steps):
     scripts = three(loops, by_steps=by_steps, inside=lambda swarm, at: at == 2)
@@ -151,7 +151,7 @@ def test_all_break_at_one_meeting_and_the_end_is_complete(loops, by_steps):
     assert have_one_result(*scripts)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_that_reaches_its_minutes_has_a_last_meeting_of_all(loops):
     a, b, c = three(loops, count=50)
     c.options = {"minutes": 0.06}
@@ -245,7 +245,7 @@ def test_a_script_can_tell_which_scores_lack_a_member(loops, capsys):
     assert "the score lacked a member" in capsys.readouterr().err  # it has saved nothing since
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_those_who_met_before_a_latecomer_are_told_at_the_end(loops, capsys):
     a, b, c = three(loops, wait_for=2, count=8)
     play(loops, a, b, c, starts={"c": 2})

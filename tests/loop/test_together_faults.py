@@ -15,6 +15,7 @@ from tests.sim.mishaps import Mishaps, conditions_of, pick
 from tests.tiers import seeds
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.parametrize("seed", seeds(slow=2, extended=58))
 def test_all_meetings_end_and_connected_members_agree(seed):
     rng = np.random.default_rng([seed, 0x3EE7])
@@ -102,7 +103,7 @@ def has_scored(name, mean):
     return name in next(names for names in sets if mean == pytest.approx(mean_of(names)))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_members_hold_again_if_a_model_has_moved_on_during_their_meeting(monkeypatch, caplog):
     hold, holds = Meetings.hold, []
 

@@ -45,6 +45,7 @@ def pair(loops, program):
     return loops.together(a=partial(program, 0), b=partial(program, 1))
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize(
     "loads", ["inside", *slow_cases("after the break", "after the last epoch")]
 )
@@ -96,7 +97,7 @@ def test_alone_a_script_by_steps_is_the_plain_one(loops):
     assert loops.together(a=partial(program, True)) == [program(False)]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_scheduler_follows_the_swarms_step(loops, caplog):
     def program(rank):
         site, errors = Site(rank), []
@@ -112,7 +113,7 @@ def test_a_scheduler_follows_the_swarms_step(loops, caplog):
     assert not caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("rate", "is_told"),
     [
@@ -135,7 +136,7 @@ def test_only_rates_that_stay_apart_are_warned_of(loops, caplog, rate, is_told):
     assert caplog.text.count("the learning rates stay apart") == 2 * is_told
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("is_same", [False, True])
 def test_the_same_batches_are_warned_of_even_in_a_warm_up(loops, caplog, is_same):
     def program(rank):
@@ -150,7 +151,7 @@ def test_the_same_batches_are_warned_of_even_in_a_warm_up(loops, caplog, is_same
     assert caplog.text.count("train the same batches") == 2 * is_same
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_list_of_the_last_epochs_batches_is_trained_before_the_end(loops, caplog):
     def program(rank):
         site = Site(rank)
@@ -166,7 +167,7 @@ def test_a_list_of_the_last_epochs_batches_is_trained_before_the_end(loops, capl
     assert "do not enter its result" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_example_by_steps_saves_one_good_file(loops, tmp_path, monkeypatch):
     train = runpy.run_path(Path(__file__).parents[2] / "examples/by_steps.py")["train"]
     monkeypatch.chdir(tmp_path)
@@ -176,6 +177,7 @@ def test_the_example_by_steps_saves_one_good_file(loops, tmp_path, monkeypatch):
     assert bests[0] == bests[1] > 0.8
 
 
+@pytest.mark.ci_cases("2-True")
 @pytest.mark.slow
 @pytest.mark.each_choice
 @pytest.mark.parametrize("meets_first", [False, True])
@@ -206,6 +208,7 @@ def test_a_best_file_that_all_load_in_mid_run_is_taken_once(loops, caplog, meets
     assert "missed a meeting" not in caplog.text
 
 
+@pytest.mark.ci_cases("together")
 @pytest.mark.slow
 @pytest.mark.parametrize("block", ["together", "mixed"])
 def test_a_best_file_that_is_loaded_some_steps_later_stays_for_the_test(loops, block):
@@ -228,7 +231,7 @@ def test_a_best_file_that_is_loaded_some_steps_later_stays_for_the_test(loops, b
     assert pair(loops, program) == [(True, True)] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_best_file_is_recognised_after_a_step_that_began_at_the_same_model(loops, monkeypatch):
     monkeypatch.setattr(Sharing, "is_update_due", False)  # the common model stays the barrier's
 
@@ -269,7 +272,7 @@ def test_after_the_end_late_steps_are_undone_and_unequal_loads_are_told(loops, c
     assert caplog.text.count("the members hold different weights") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("block", ["together", "mixed"])
 def test_what_a_block_writes_to_frozen_weights_and_buffers_stays(loops, block):
     def program(rank):
@@ -292,7 +295,7 @@ def test_what_a_block_writes_to_frozen_weights_and_buffers_stays(loops, block):
     assert pair(loops, program) == [[3, 3, 3]] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_first_member_to_load_its_best_file_leaves_nobody_in_the_meeting(loops, caplog):
     def program(rank):
         site, lengths = Site(rank), []

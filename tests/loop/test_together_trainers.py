@@ -75,6 +75,9 @@ def warnings_in(caplog):
 BY_BATCHES = {"val_check_interval": 8, "check_val_every_n_epoch": None}
 
 
+@pytest.mark.ci_cases(
+    "transformers-options2-0.5", "lightning-options9-2.5", "lightning-options10-0.5"
+)
 @pytest.mark.each_choice
 @pytest.mark.parametrize("small_s", [0.5, 2.5])
 @pytest.mark.parametrize(
@@ -116,6 +119,7 @@ def test_a_plateau_by_steps_follows_the_validations(loops, tmp_path):
     assert rate_of(large) == rate_of(small) == 0.01 * 0.5 ** (len(large.scores) - 1) < 0.001
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", BOTH)
 def test_the_score_is_the_mean_by_rows_and_the_seal_has_the_own_ones(loops, tmp_path, library):
     large, small = unlike(loops, tmp_path, library)
@@ -125,6 +129,7 @@ def test_the_score_is_the_mean_by_rows_and_the_seal_has_the_own_ones(loops, tmp_
     assert large.scores[-1] == pytest.approx((5 * own[5] + 6 * own[6]) / 11, rel=1e-3)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", BOTH)
 def test_all_stop_early_at_the_same_evaluation(loops, tmp_path, caplog, library):
     large, small = unlike(loops, tmp_path, library, patience=2)
@@ -136,6 +141,7 @@ def test_all_stop_early_at_the_same_evaluation(loops, tmp_path, caplog, library)
     assert not warnings_in(caplog)
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.parametrize("decides", [False, True])
 def test_batchnorm_stays_frozen_through_validations_and_trains_after_fit(loops, tmp_path, decides):
     class WithNorm(callbacks.Callback):
@@ -155,6 +161,7 @@ def test_batchnorm_stays_frozen_through_validations_and_trains_after_fit(loops, 
         assert model.norm.training
 
 
+@pytest.mark.extended
 def test_weights_that_a_hook_loads_after_an_early_stop_stay(loops, tmp_path):
     class LoadBest(callbacks.Callback):
         def on_train_end(self, trainer, module):
@@ -168,6 +175,7 @@ def test_weights_that_a_hook_loads_after_an_early_stop_stay(loops, tmp_path):
     assert large.weights == small.weights == best_of(large)[1]
 
 
+@pytest.mark.ci_cases("0.2-lightning")
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("wait_minutes", [30, 0.2])
 def test_a_score_that_lacks_a_member_counts_only_once_it_is_given_up(
@@ -190,6 +198,7 @@ def test_a_score_that_lacks_a_member_counts_only_once_it_is_given_up(
         assert "may fit only the others' data" in caplog.text
 
 
+@pytest.mark.extended
 @pytest.mark.each_choice
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("lost", ["large", "small"])
@@ -217,6 +226,7 @@ def test_a_restarted_trainer_comes_to_the_next_meeting(loops, tmp_path, library,
         assert best_of(again) == best_of(other)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("library", BOTH)
 def test_a_trainer_that_decides_nothing_holds_no_meetings(loops, tmp_path, library):
     large, small = unlike(loops, tmp_path, library, small_s=12.0)
@@ -234,6 +244,7 @@ def test_a_trainer_that_cannot_meet_is_told_so(loops, tmp_path, caplog):
     assert "decides by its own scores" in caplog.text
 
 
+@pytest.mark.extended
 def test_an_average_of_the_weights_spans_the_same_steps_of_the_common_model(loops, tmp_path):
     large, small = unlike(loops, tmp_path, LIGHTNING, small_s=2.5)
     for fit in large, small:
@@ -254,6 +265,7 @@ def test_alone_an_average_is_the_plain_one(loops, tmp_path):
     assert loops.together(a=fit)[0].weights == plain().weights
 
 
+@pytest.mark.ci_cases("lightning")
 @pytest.mark.parametrize("library", BOTH)
 def test_trainers_over_streams_meet_by_their_steps(loops, tmp_path, library):
     options = BY_STEPS if library == HF else BY_BATCHES | {"max_epochs": None}
@@ -264,6 +276,7 @@ def test_trainers_over_streams_meet_by_their_steps(loops, tmp_path, library):
     assert (large.scores, best_of(large)) == (small.scores, best_of(small))
 
 
+@pytest.mark.extended
 @pytest.mark.each_choice
 @pytest.mark.parametrize("library", BOTH)
 @pytest.mark.parametrize("rows", [extended_case(12), 30])
@@ -286,6 +299,7 @@ def test_a_late_trainer_joins_the_meetings(loops, tmp_path, library, rows):
     assert best_of(large) == best_of(small) == best_of(late)
 
 
+@pytest.mark.ci_cases("transformers")
 @pytest.mark.parametrize("library", BOTH)
 def test_the_least_patience_ends_the_run_with_one_best_model(loops, tmp_path, library):
     large, _ = unlike(loops, tmp_path, library)
@@ -295,6 +309,7 @@ def test_the_least_patience_ends_the_run_with_one_best_model(loops, tmp_path, li
     assert best_of(large) == best_of(small)
 
 
+@pytest.mark.ci_cases("transformers-options0", "lightning-options2")
 @pytest.mark.parametrize(
     ("library", "options"),
     [

@@ -39,13 +39,13 @@ def test_a_loop_keeps_to_the_pace_of_unlike_data():
     assert weights == pytest.approx([0.5, 0.5], abs=0.15)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_loop_does_not_wait_for_like_data_unless_it_is_told_to():
     assert steps_by_seconds(np.ones((2, 2)))[0].min() > 90
     assert steps_by_seconds(np.ones((2, 2)), train={"wait_for_slow": True})[0][-4:].max() < 15
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_loop_that_hangs_holds_the_other_for_a_short_while():
     steps, _ = steps_by_seconds(np.eye(2), hangs_at=50)
     assert steps[4] < 15 and steps[-1] > 90

@@ -7,7 +7,7 @@ from tests.loop.programs import meet, virtually
 from tests.loop.test_results import Peer, callback_of, fit_lightning
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtually
 def test_a_checkpoint_in_mid_run_is_the_mean_and_not_the_trainers_own_model(loops, tmp_path):
     peer = Peer(loops)

@@ -27,7 +27,7 @@ print(abs(swarm.vectors() - targets(4).mean(axis=0)).max())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nodes_gossip_with_seals_and_sums_hidden():
     root = Path(__file__).parents[2]
     distance = subprocess.check_output([sys.executable, "-c", GOSSIP], cwd=root, text=True)

@@ -91,7 +91,7 @@ class Unanswered(TransportProxy):
         return await self.inner.request(address, *args)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.001)
 async def test_backing_off_from_requests_that_were_only_late_proves_no_nat(swarm):
     peer = swarm.start("a1", Quadratic(GOAL), train=FAST)

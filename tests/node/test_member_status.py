@@ -56,7 +56,7 @@ def test_a_clock_that_is_set_back_does_not_shorten_an_absence(today, shown_s):
     assert [one["trained_ago_s"] for one in absent_at(today, [600])] == [shown_s]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("has_left", [True, False])
 @virtual(latency_s=0.04)
 async def test_a_site_behind_a_relay_was_heard_until_it_stopped(swarm, has_left):

@@ -21,6 +21,7 @@ def rows(host):
     return {row["name"]: row for row in shown}
 
 
+@pytest.mark.extended
 def test_absent_retired_and_denied_members_keep_their_rows_through_a_restart():
     async def story(world, a, b, c, d):
         world.start(d)
@@ -49,6 +50,7 @@ def test_absent_retired_and_denied_members_keep_their_rows_through_a_restart():
     play(story, status={"enabled": True})
 
 
+@pytest.mark.extended
 def test_an_alarm_reaches_the_others_unless_the_scores_are_private(monkeypatch):
     async def story(world, a, b, c, d):
         assert [rows(a)[name]["alarm"] for name in "abc"] == ["none"] * 3

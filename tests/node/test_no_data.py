@@ -58,7 +58,7 @@ async def test_a_laptop_that_trained_long_alone_is_not_taken_for_corrupt(swarm):
     assert describe(host)["refusals"] == {}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.04)
 async def test_either_of_two_may_die(swarm):
     hosts = [start_host(swarm, name, like=targets(1)[0]) for name in (HOST, SECOND_HOST)]

@@ -70,7 +70,7 @@ async def test_nodes_of_another_swarm_or_model_are_left_out_and_named(swarm: Swa
     assert np.allclose(ours.state.x, b[0], atol=1e-2)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_shutdown_settles_open_exchanges_and_keeps_the_mean(swarm: Swarm) -> None:
     b = targets(6)
@@ -82,7 +82,7 @@ async def test_a_shutdown_settles_open_exchanges_and_keeps_the_mean(swarm: Swarm
     assert consensus_distance(swarm.vectors()) < consensus_distance(b) / 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("latency_s", "seconds"), [(0.002, 5), (0.35, 40)])
 @virtual
 async def test_models_agree_at_any_delay_and_the_mean_stays(
@@ -102,7 +102,7 @@ async def test_models_agree_at_any_delay_and_the_mean_stays(
     assert np.allclose(swarm.vectors().mean(axis=0), b.mean(axis=0), atol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(loss_probability=0.1)
 async def test_lost_messages_do_not_move_the_mean(swarm: Swarm) -> None:
     """Invariant 4 with whole nodes: QueryOutcome settles what the network lost."""
@@ -178,7 +178,7 @@ async def test_a_full_disk_costs_a_checkpoint_and_nothing_else(swarm: Swarm) -> 
     assert "previous one is intact" in swarm.memories["a1"].of(Fault)[0].detail
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_restarted_node_resumes_from_its_checkpoint(swarm: Swarm) -> None:
     swarm.start_all(3, Quadratic(TARGET), checkpoint_every_s=1, train=FAST)
@@ -198,7 +198,7 @@ async def test_a_restarted_node_resumes_from_its_checkpoint(swarm: Swarm) -> Non
     assert outcomes["catch-up"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_node_with_a_stale_checkpoint_catches_up_before_it_mixes(swarm: Swarm) -> None:
     rare = {"checkpoint_bytes_per_day": 100.0, "train": FAST}
@@ -219,7 +219,7 @@ async def test_a_node_with_a_stale_checkpoint_catches_up_before_it_mixes(swarm: 
         await swarm.stop("a1")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_nodes_that_all_have_stale_checkpoints_mix_again(swarm: Swarm) -> None:
     b = targets(3)
@@ -242,7 +242,7 @@ async def test_a_shutdown_is_announced_to_a_neighbour_that_is_busy(swarm: Swarm)
     assert busy.members.live() == (busy.id,)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_leave_is_noticed_at_once_and_a_crash_within_seconds(swarm: Swarm) -> None:
     swarm.start_all(6, Quadratic(TARGET))
@@ -260,7 +260,7 @@ async def test_a_leave_is_noticed_at_once_and_a_crash_within_seconds(swarm: Swar
     assert [e.status for e in changes][-2:] == ["suspect", "dead"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_two_partitions_keep_training_and_converge_after_the_repair(swarm: Swarm) -> None:
     b = targets(6)

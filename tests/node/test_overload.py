@@ -78,7 +78,7 @@ async def test_the_row_of_a_member_that_has_gone_is_not_overloaded(swarm):
     assert "overloaded" not in remarks(healthy)["b2"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_fallen_score_names_the_member_that_is_overloaded(caplog):
     async def story(world, a, b, c, d):
         async with stalling(c.context, 0.4, 0.01):

@@ -17,6 +17,7 @@ async def per_second(count, seconds):
     return (count() - before) / seconds
 
 
+@pytest.mark.extended
 @virtual(latency_s=0.002)
 async def test_a_node_on_a_slow_link_slows_nobody_else(swarm):
     """A model of 60 kB takes half a second on 1 Mbit/s, longer than two training cycles."""
@@ -44,6 +45,7 @@ def from_a_new_id(probe, number):
     return probe(f"{number:x}".rjust(32, "e"), ())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("forge", "count", "victims"), [(with_rumours, 160, 1), (from_a_new_id, 1500, 2)]
 )

@@ -103,7 +103,7 @@ async def test_after_a_sample_only_the_part_follows_that_a_busy_peer_has_refused
     assert np.array_equal(node.state.x, peer.state.x)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.002)
 async def test_a_sample_shows_in_which_part_of_a_mixed_model_the_peer_has_news(swarm):
     node, peer = await quiet_nodes(swarm, 2, PART_VALUES + LARGE_VALUES, gossip=FLOAT32)

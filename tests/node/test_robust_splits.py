@@ -32,6 +32,7 @@ async def test_a_resync_does_not_wait_for_the_upload_of_a_member_that_answers_ca
     assert np.allclose(stray.state.x, GOAL, atol=0.01)
 
 
+@pytest.mark.ci_cases("full-++-", "star-+++--")
 @pytest.mark.parametrize(
     ("topology", "signs"),
     [("full", "++-"), ("full", "++--"), ("ring", "+++---"), ("star", "+++--")],
@@ -48,6 +49,7 @@ async def test_two_sides_that_are_too_far_apart_end_with_one_model(swarm, topolo
     assert np.allclose(abs(swarm.vectors()), abs(GOAL), atol=0.01)
 
 
+@pytest.mark.ci_cases("full-3")
 @pytest.mark.parametrize(("topology", "count"), [("full", 2), ("full", 3), ("ring", 5)])
 @virtual
 async def test_one_member_that_refuses_all_cannot_replace_a_model(swarm, topology, count):

@@ -102,7 +102,7 @@ async def test_an_earlier_stair_of_the_same_warm_up_is_no_unequal_rate(swarm, ca
     assert "learning rate" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("steps_of_south", "warnings"), [(150, 0), (1500, 2)])
 def test_members_are_told_to_align_only_schedules_that_differ(
     tmp_path, caplog, steps_of_south, warnings

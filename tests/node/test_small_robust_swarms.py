@@ -46,7 +46,7 @@ async def test_a_rule_without_enough_neighbours_warns_once_and_mixes_nothing(swa
     assert warning.startswith("median cannot aggregate the models of 1 neighbour, of which 25% may")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_one_attacker_among_three_cannot_choose_the_model_of_a_newcomer(swarm: Swarm) -> None:
     swarm.start_all(3, Quadratic(GOAL, 0.02), **ROBUST)
@@ -58,7 +58,7 @@ async def test_one_attacker_among_three_cannot_choose_the_model_of_a_newcomer(sw
     assert swarm.details("d4", "resynced") == ["newcomer: 3 models"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_newcomer_with_too_few_valid_replies_takes_no_model(swarm: Swarm) -> None:
     swarm.start_all(3, Quadratic(GOAL, 0.02), **ROBUST)
@@ -72,6 +72,7 @@ async def test_a_newcomer_with_too_few_valid_replies_takes_no_model(swarm: Swarm
     assert swarm.details("d4", "resynced") == []
 
 
+@pytest.mark.ci_cases("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("others", [1, 5])
 @virtual

@@ -71,7 +71,7 @@ async def test_nodes_that_wait_take_the_steps_of_the_slowest_until_it_leaves(swa
     assert min(await steps_in(10, *nodes[:2])) >= 380  # they do not keep each other slow
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_node_that_waits_is_not_called_fast_for_its_steps_before_the_slow_one_came(
     swarm, caplog
@@ -84,7 +84,7 @@ async def test_a_node_that_waits_is_not_called_fast_for_its_steps_before_the_slo
     assert "under a quarter" not in caplog.text and "far less" not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_waiting_gives_the_intended_shares_also_through_a_host_without_data(swarm):
     start_host(swarm, like=CORNERS[0])
@@ -97,7 +97,7 @@ async def test_waiting_gives_the_intended_shares_also_through_a_host_without_dat
     assert board.result().weights[:2] == pytest.approx([0.5, 0.5], abs=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_stalled_member_never_stops_a_node_and_soon_no_longer_slows_it(swarm):
     desktop, board = fast(swarm, **WAITING), slow(swarm)
@@ -151,7 +151,7 @@ def test_the_key_says_where_it_does_nothing():
         assert "wait_for_slow does nothing with" in " ".join(overruled(guarded))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("owner", "weighting", "waits"),
     [(Y % 2, "auto", True), (ROW // 3 % 2, "auto", False), (ROW // 3 % 2, "equal", True)],
@@ -188,7 +188,7 @@ async def test_by_default_a_node_waits_for_unlike_data_until_their_member_hangs(
     assert await steps_in(5, desktop) == [200]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_node_keeps_up_with_a_fast_member_that_does_not_wait(swarm):
     nodes = fast(swarm), fast(swarm, "b2", **HURRYING), slow(swarm)
@@ -198,7 +198,7 @@ async def test_a_node_keeps_up_with_a_fast_member_that_does_not_wait(swarm):
     assert "wait_for_slow = true at a1, b2" in " ".join(describe(nodes[0])["warnings"])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_member_that_is_over_a_hundred_times_slower_is_only_warned_of(swarm):
     desktop = fast(swarm)

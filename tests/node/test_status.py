@@ -24,7 +24,7 @@ def members_of(node: Node) -> dict[str, Any]:
     return {one["node"]: one for one in node.responder.status()["members"]}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_the_status_distinguishes_verified_from_unverified_members(swarm: Swarm) -> None:
     node = swarm.start("1", Quadratic(TARGET))
@@ -148,13 +148,13 @@ async def check_summaries_under_churn(swarm: Swarm, count: int) -> None:
     await until_summaries_correct(swarm, learners, 60)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(loss_probability=0.2, duplicate_probability=0.1)
 async def test_all_summaries_become_correct_under_loss_duplicates_and_churn(swarm: Swarm) -> None:
     await check_summaries_under_churn(swarm, 13)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_the_consensus_distance_is_estimated_from_sketches(swarm: Swarm) -> None:
     rng = np.random.default_rng(8)
@@ -180,7 +180,7 @@ async def test_the_consensus_distance_is_estimated_from_sketches(swarm: Swarm) -
 # --- node statuses -------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_every_status_reaches_every_node_with_its_age(swarm: Swarm) -> None:
     learners = {f"{place:02x}": FixedScore(place / 20, 1.0 + place) for place in range(14)}
@@ -211,7 +211,7 @@ async def test_every_status_reaches_every_node_with_its_age(swarm: Swarm) -> Non
                 assert recent["ago_s"] >= report["told_ago_s"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_restart_replaces_a_status_and_a_crash_keeps_it(swarm: Swarm) -> None:
     for name in ("0a", "0b", "0c"):
@@ -233,7 +233,7 @@ async def test_a_restart_replaces_a_status_and_a_crash_keeps_it(swarm: Swarm) ->
         assert status(swarm, name)["overall"]["count"] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_the_status_has_the_summary_and_staleness_histogram_as_plain_json(
     swarm: Swarm,
@@ -261,7 +261,7 @@ async def test_the_status_has_the_summary_and_staleness_histogram_as_plain_json(
 # --- disabled ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_disabled_status_is_neither_sent_nor_stored(swarm: Swarm) -> None:
     off = {**CHEAP, "status": {"enabled": False}}

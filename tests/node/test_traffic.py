@@ -36,7 +36,7 @@ def test_the_most_precise_codec_that_fits_is_chosen(budget, rate, codec, share):
     assert choose(10**6, budget, rate) == (codec, pytest.approx(share, abs=0.01))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.002)
 async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_recovers(swarm):
     node = swarm.start_averaging("a1", normal(800_000), train={"cycle_min_s": 0.2})
@@ -58,7 +58,7 @@ async def test_a_link_that_slows_tenfold_gets_a_tenth_within_ten_exchanges_and_r
     assert node.state.times.of(other.id).choice[:2] == ("float32", 1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.002, loss_probability=0.01)
 async def test_lines_of_1_10_and_100_mbit_get_their_sizes_within_five_seconds(swarm):
     models = [normal(76_810, seed) for seed in range(3)]
@@ -73,7 +73,7 @@ async def test_lines_of_1_10_and_100_mbit_get_their_sizes_within_five_seconds(sw
     assert np.median(slow) < models[0].nbytes / 10 < max(fast)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("slow_from_s", [pytest.param(0, marks=pytest.mark.extended), 1])
 @virtual(latency_s=0.002)
 async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
@@ -90,7 +90,7 @@ async def test_many_fast_peers_do_not_congest_one_slow_line(swarm, slow_from_s):
     assert node.state.times.bandwidth == np.inf
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.002)
 async def test_a_slow_node_that_starts_no_exchanges_is_picked_again(swarm):
     node, peer = swarm.start_all_averaging([normal(30_000)] * 2)
@@ -102,7 +102,7 @@ async def test_a_slow_node_that_starts_no_exchanges_is_picked_again(swarm):
     assert peer.state.times.of(node.id).claimed_bandwidth == np.inf
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.002)
 async def test_a_slow_line_is_never_idle_and_no_model_goes_to_a_sleeper(swarm):
     node = swarm.start_averaging("a1", normal(20_000), train=FAST)
@@ -143,7 +143,7 @@ async def test_a_small_first_exchange_does_not_make_a_fast_link_slow(swarm):
     assert not node.state.link_policy.takes_turns
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_rate_limit_on_a_fast_link_is_spent_on_the_smallest_codec(swarm):
     node = swarm.start_averaging("a1", normal(400_000), throttle={"rate_bytes_per_s": 1e6})
@@ -174,7 +174,7 @@ async def test_signing_nodes_of_different_codecs_agree_on_the_mean_under_delay_a
     assert not any(node.trust.reputation.has_faults for node in swarm.nodes.values())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.02, latency_sigma=0.5)
 async def test_small_parts_converge_while_exchanges_overlap(swarm):
     gossip = {"codec": "near", "part": 0.5, "staleness_exponent": 0}
@@ -197,7 +197,7 @@ async def test_a_robust_node_gets_whole_models_from_one_that_prefers_near(swarm)
     assert outcomes["refused: partial"] == 1 < outcomes["flow"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_private_nodes_learn_as_much_through_near_as_through_float32():
     def accuracies(codec):
         gossip = {"codec": codec, "exchanges_per_cycle": 2}  # so both meet the same partners
@@ -213,7 +213,7 @@ def test_private_nodes_learn_as_much_through_near_as_through_float32():
     assert min(near) > 0.75
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_download_goes_on_from_another_neighbour_and_repeats_one_part_at_most(swarm):
     model, still = (
@@ -247,7 +247,7 @@ async def test_a_small_model_is_pulled_again_after_a_failure(swarm):
     np.testing.assert_allclose(new.state.x, model, atol=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_large_model_is_exchanged_in_parts_of_16_mib(swarm):
     still = {"train": {"cycle_min_s": 1000}, "gossip": {"codec": "float32"}}
@@ -260,7 +260,7 @@ async def test_a_large_model_is_exchanged_in_parts_of_16_mib(swarm):
     assert max(event.bytes_in for event in swarm.memories["a1"].of(Exchanged)) <= 16 << 20
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_swarm_rests_when_nothing_is_left_and_a_newcomer_wakes_all(swarm):
     nodes = []
@@ -281,7 +281,7 @@ async def test_a_swarm_rests_when_nothing_is_left_and_a_newcomer_wakes_all(swarm
     assert swarm.vectors().mean() == pytest.approx(2, abs=0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_halves_that_rested_apart_wake_when_they_meet():
     node = {"train": {"rest_s": 120, "cycle_min_s": 0.3, "steps_max": 2}}
     nodes = Swarm("quadratic", 2, node=node)
@@ -293,7 +293,7 @@ def test_halves_that_rested_apart_wake_when_they_meet():
     assert cycles[15].max() <= 1 and cycles[-1].min() > 100
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_node_whose_loss_still_falls_does_not_rest(swarm):
     node = swarm.start("a1", Quadratic(np.full(4, 100, np.float32), 1e-5))
@@ -301,7 +301,7 @@ async def test_a_node_whose_loss_still_falls_does_not_rest(swarm):
     assert node.progress.cycles >= 1199
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_data_plan_is_kept_though_peers_have_none(swarm):
     options = {"train": {"cycle_min_s": 5, "rest_s": 0}}

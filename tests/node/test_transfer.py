@@ -40,6 +40,7 @@ async def test_a_newcomer_catches_up_from_the_other_release(swarm, monkeypatch, 
     np.testing.assert_array_equal(new.state.x, model)
 
 
+@pytest.mark.ci_cases("fetched-p2pfl_last-p2pfl")
 @pytest.mark.parametrize("is_offered", [False, True], ids=["fetched", "offered"])
 def test_both_releases_seal_one_model(monkeypatch, one, other, is_offered):
     """The lower id proposes the model, so each release does in one of the two orders."""

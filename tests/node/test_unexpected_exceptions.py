@@ -153,7 +153,7 @@ async def test_a_bug_after_the_reply_is_resolved_and_keeps_the_mean(
     await pair.assert_recovers()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_bug_halfway_through_a_flow_leaves_the_rest_to_resolve(swarm: Swarm) -> None:
     pair = Pair(swarm, size=2 * CHUNK + 5)
@@ -163,7 +163,7 @@ async def test_a_bug_halfway_through_a_flow_leaves_the_rest_to_resolve(swarm: Sw
     await pair.assert_recovers()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_recurring_bug_in_requests_is_survived(swarm: Swarm) -> None:
     pair = Pair(swarm)
@@ -176,7 +176,7 @@ async def test_a_recurring_bug_in_requests_is_survived(swarm: Swarm) -> None:
     await pair.assert_recovers()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_peer_that_triggered_a_bug_is_avoided_and_the_others_are_asked(
     swarm: Swarm,

@@ -32,7 +32,7 @@ def pair(swarm, of_large, of_small, *, is_hosted=False, rows=100):
     return start("a1", corner(0, 900), **of_large), start("b2", corner(1, rows), **of_small)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.each_choice
 @pytest.mark.parametrize("is_hosted", [False, True])
 @pytest.mark.parametrize(
@@ -66,6 +66,7 @@ async def test_members_that_are_not_weighted_count_equally(swarm, options):
     assert describe(small)["intended_share"] == row(large, small)["intended_share"] == 0.5
 
 
+@pytest.mark.ci_cases("of_large0-of_small0-does not hold beside b2-False")
 @pytest.mark.slow
 @pytest.mark.parametrize("is_hosted", [False, True])
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ async def ended_run(run, number, *hosts):
     return layout, hosts[0].disk.choose().saved.weights, seal, f"run-{number}.safetensors"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_later_reports_name_a_site_that_has_withdrawn_and_the_class_that_left_with_it(tmp_path):
     run = Run(tmp_path)
     staying = run.add_sites(2)

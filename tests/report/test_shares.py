@@ -46,7 +46,7 @@ def test_shares_that_the_receipts_do_not_show_are_not_given(facts, missing, why)
     assert why in found.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sites_sign_the_rule_in_force_and_not_their_setting(tmp_path):
     run = Run(tmp_path, members=2, minutes=0.1)
     hosts = run.site("large", rows=patients(450), train=ROWS), run.site("small", 1)

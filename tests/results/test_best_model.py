@@ -97,6 +97,7 @@ async def test_rows_that_keep_arriving_neither_silence_the_alarm_nor_spoil_the_b
     assert device.accuracy("latest") > 0.9
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("later", [rows(slice(200)), rows(slice(200, None), noise=1.0)])
 @virtual
 async def test_a_fall_outlasts_a_restart_and_ends_with_a_restore(swarm, tmp_path, later):
@@ -117,6 +118,7 @@ async def test_a_fall_outlasts_a_restart_and_ends_with_a_restore(swarm, tmp_path
     assert device.accuracy() > 0.9
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_of_0_14", [False, True])
 @virtual
 async def test_a_fall_that_begins_at_a_restart_with_other_rows_is_noticed(
@@ -140,6 +142,7 @@ async def test_a_fall_that_begins_at_a_restart_with_other_rows_is_noticed(
     assert device.accuracy() > 0.9
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("restarts", [False, True])
 @virtual
 async def test_harder_rows_are_no_fall_but_a_later_one_on_them_is(swarm, tmp_path, restarts):
@@ -155,6 +158,7 @@ async def test_harder_rows_are_no_fall_but_a_later_one_on_them_is(swarm, tmp_pat
     assert device.has_fallen
 
 
+@pytest.mark.extended
 @virtual
 async def test_a_spoilt_model_that_wins_on_a_few_rows_does_not_become_the_best(swarm, tmp_path):
     device = Device(swarm, tmp_path).start()
@@ -182,6 +186,7 @@ async def test_test_labels_that_follow_a_change_of_the_truth_end_the_alarm(swarm
     )
 
 
+@pytest.mark.extended
 @virtual
 async def test_a_start_without_test_data_has_no_alarm_and_loses_nothing(swarm, tmp_path):
     device = Device(swarm, tmp_path).start()
@@ -218,6 +223,7 @@ async def test_a_fall_on_private_rows_outlasts_a_restart_only_in_the_log(
     assert "restore an earlier one instead" in output("restore", device.directory, "latest")
 
 
+@pytest.mark.extended
 @virtual
 async def test_a_fall_on_private_rows_is_not_published_after_a_change_to_public_ones(
     swarm, tmp_path, monkeypatch
@@ -234,6 +240,7 @@ async def test_a_fall_on_private_rows_is_not_published_after_a_change_to_public_
     await device.stop()
 
 
+@pytest.mark.extended
 @virtual
 async def test_a_fall_on_public_rows_outlasts_a_restart_though_private_ones_chose_the_best(
     swarm, tmp_path, monkeypatch
@@ -281,6 +288,7 @@ async def test_restoring_a_later_model_than_the_best_gets_a_warning(swarm, tmp_p
     assert "may be spoilt" not in output("restore", device.directory, "best")
 
 
+@pytest.mark.extended
 @virtual
 async def test_peers_tell_of_a_restored_model_and_warn_again_if_its_cause_remains(
     swarm, tmp_path, caplog
@@ -347,6 +355,7 @@ def quantities(first, count, sign=1, noise=0.1):
     return x[first:][:count].astype(np.float32), y[first:][:count].astype(np.float32)
 
 
+@pytest.mark.extended
 @virtual
 async def test_a_regression_warns_of_wrong_targets_but_not_of_noisier_rows(swarm, tmp_path):
     def test(now):

@@ -62,7 +62,7 @@ def accuracy(directory, choice=None):
     return learner().evaluate(choose_model(directory, choice).saved.weights).accuracy
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("own_test", [extended_case(False), True])
 @virtual
 async def test_nodes_that_end_one_after_another_all_keep_the_swarms_model(
@@ -105,7 +105,7 @@ async def test_the_result_stays_the_mean_if_a_peer_leaves_after_the_last_update(
     assert keeper.choose().weights == pytest.approx(together, abs=0.05)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.15)
 async def test_the_shared_model_follows_rare_exchanges_between_short_cycles(swarm, tmp_path):
     """Most scans of the members then fall on a cycle that has mixed nothing."""
@@ -139,7 +139,7 @@ async def test_a_last_update_that_a_leaving_peer_did_not_mix_is_not_the_result(s
     assert staying.result().name == "shared"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_the_shared_model_outlives_a_restart_without_the_others(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
@@ -156,7 +156,7 @@ async def test_the_shared_model_outlives_a_restart_without_the_others(swarm, tmp
     assert accuracy(tmp_path / "a1") == together
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_member_that_stops_training_but_stays_is_not_forgotten(swarm, tmp_path):
     start(swarm, tmp_path, "a1", learner(range(5)))
@@ -171,7 +171,7 @@ async def test_a_member_that_stops_training_but_stays_is_not_forgotten(swarm, tm
         assert accuracy(tmp_path / name) > together - 0.02
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_restart_beside_a_member_that_has_stopped_training_keeps_the_shared_model(
     swarm, tmp_path
@@ -204,7 +204,7 @@ async def test_a_visitor_does_not_cost_the_training_after_it(swarm, tmp_path, ow
     assert accuracy(tmp_path / "a1") > accuracy(tmp_path / "a1", "shared") + 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_spoilt_swarm_warns_and_continues_from_a_kept_model(swarm, tmp_path, caplog):
     first = start(swarm, tmp_path, "a1", learner())
@@ -237,7 +237,7 @@ async def test_a_spoilt_swarm_warns_and_continues_from_a_kept_model(swarm, tmp_p
     assert learner().evaluate(second.state.x).accuracy == accuracy(tmp_path / "a1", "best") > 0.93
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_node_at_chance_says_so(swarm, tmp_path):
     node = start(swarm, tmp_path, "a1", learner(shift=1))
@@ -246,7 +246,7 @@ async def test_a_node_at_chance_says_so(swarm, tmp_path):
     assert "guessing gives 0.1" in swarm.details("a1", "at-chance")[0]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_what_private_test_data_say_stays_on_the_device(swarm, tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("p2pfl.config.NodeConfig.hides_test_results", True)
@@ -264,7 +264,7 @@ async def test_what_private_test_data_say_stays_on_the_device(swarm, tmp_path, c
             restore(tmp_path / "a1", choice)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_kept_models_respect_the_disks_wear_and_still_save_the_shared_one(swarm, tmp_path):
     rare = {"checkpoint_bytes_per_day": 1.0, "checkpoint_every_s": 0.5}
@@ -290,6 +290,7 @@ def loop_of(classes):
     return loop
 
 
+@pytest.mark.ci_cases("6.5-0")
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [0, 1])
 @pytest.mark.parametrize("lag_s", [0.5, 4, 6.5])
@@ -344,7 +345,7 @@ async def test_a_node_that_is_left_alone_shows_the_accuracy_of_what_it_exports(s
     assert describe(node)["own_accuracy"] < describe(node)["accuracy"] - 0.05
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tmp_path):
     nodes = [
@@ -368,7 +369,7 @@ async def test_where_members_come_and_go_only_a_goodbye_stops_the_mean(swarm, tm
     assert 0.95 * age_at_goodbye <= nodes[0].keeper.shared.model.age < 1.1 * age_at_goodbye
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("members", "waited_s"), [(3, 12), (6, 6)])
 @virtual
 async def test_a_member_is_waited_for_until_it_has_done_under_a_twentieth_of_the_training(
@@ -444,7 +445,7 @@ async def test_the_shared_model_has_all_parts_of_a_members_last_update(swarm, tm
     assert node.keeper.shared.model.weights.mean() > 1.7
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_simulation_scores_and_returns_the_model_that_nodes_hand_out(monkeypatch):
     monkeypatch.setattr("p2pfl.absence.absences.ABSENT_SHARE", 1.0)  # so that own models forget
     nodes = Swarm("digits-numpy", 2, partition="classes:5")
@@ -469,7 +470,7 @@ async def until_bens_rate_is_zero(swarm, folder, **options):
     return nodes, nodes[0].state.age
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_member_whose_rate_is_zero_counts_as_gone_until_it_rises(swarm, tmp_path, caplog):
     nodes, age = await until_bens_rate_is_zero(swarm, tmp_path)
@@ -496,7 +497,7 @@ async def test_a_run_does_not_seal_a_model_that_has_forgotten_such_a_member(swar
         assert abs(result.weights[0]) < 0.1 < 0.5 < node.state.x[0]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_site_that_never_had_a_rate_does_not_hold_the_seal_at_the_start(swarm, tmp_path):
     sites = {"a1": Decayed(1.0, 0.01), "b2": Decayed(-1.0, 0.0)}

@@ -42,7 +42,7 @@ def recall(node):
     return np.mean(MLP(64, 10).outputs(weights, X[NINES]).argmax(1) == 9)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("change", ["arrive", "arrive while off", "expire"])
 @virtual
 async def test_only_new_data_end_the_wait_for_an_absent_member(swarm, tmp_path, change):
@@ -67,7 +67,7 @@ async def test_only_new_data_end_the_wait_for_an_absent_member(swarm, tmp_path, 
     assert recall(start(swarm, tmp_path, "b2", learner(rows["b2"]), incarnation=2)) > 0.7
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_an_empty_member_holds_up_no_seal_and_signs_once_it_has_samples(swarm, tmp_path):
     rows = {"a1": [], "b2": OLD[::2], "c3": OLD[1::2]}
@@ -120,7 +120,7 @@ def test_a_kept_model_stays_if_it_knows_the_data_or_is_proven_better(
     assert choose(latest, Provenance(1.0, 5000, ALL, 0, kept), None, None).name == name
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("members", "has_relay"), [pytest.param(12, False, marks=pytest.mark.extended), (4, True)]
 )

@@ -94,7 +94,7 @@ async def peak_of(device, seconds):
     return max(found)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_an_overfitting_swarm_serves_one_best_model_also_after_a_restart(swarm, tmp_path):
     devices = Device(swarm, tmp_path, 0), Device(swarm, tmp_path, 1, slice(8))
@@ -113,7 +113,7 @@ async def test_an_overfitting_swarm_serves_one_best_model_also_after_a_restart(s
     assert await served_during(4, devices) == {best}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [Device, WithoutData])
 @virtual
 async def test_a_newcomer_gets_the_best_model_and_the_run_ends_with_it(swarm, tmp_path, kind):
@@ -128,7 +128,7 @@ async def test_a_newcomer_gets_the_best_model_and_the_run_ends_with_it(swarm, tm
     assert list_models(tmp_path / "a1").best.id == best
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_one_new_row_and_a_members_absence_change_nothing(swarm, tmp_path):
     devices = await overfitted(swarm, tmp_path)
@@ -138,6 +138,7 @@ async def test_one_new_row_and_a_members_absence_change_nothing(swarm, tmp_path)
     assert await served_during(3, devices[:1]) == {best}
 
 
+@pytest.mark.ci_cases("False")
 @pytest.mark.slow
 @pytest.mark.parametrize("follows", [True, False])
 @virtual
@@ -156,7 +157,7 @@ async def test_after_a_drift_the_newest_model_wins_even_on_old_test_data(swarm, 
     assert min(device.accuracy() for device in devices) > 0.6
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_drift_while_the_nodes_are_down_ends_the_choice(swarm, tmp_path):
     devices = await overfitted(swarm, tmp_path, follows=False)
@@ -169,6 +170,7 @@ async def test_a_drift_while_the_nodes_are_down_ends_the_choice(swarm, tmp_path)
     assert min(device.accuracy() for device in devices) > 0.6
 
 
+@pytest.mark.ci_cases("options1-False")
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "serves_best"), [({}, True), ({"seal": False}, False)])
 @virtual
@@ -199,7 +201,7 @@ async def test_each_run_that_ends_with_the_same_best_model_keeps_its_result(swar
     assert ends == {"run-1": (best, True), "run-2": (best, True)}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_newcomer_with_untested_classes_ends_the_choice_also_once_it_has_left(
     swarm, tmp_path
@@ -233,7 +235,7 @@ async def test_a_swarm_that_still_learns_sends_nothing_for_its_best(swarm, tmp_p
         assert device.node.sealer.sealing.ledger.own.offer is None
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_private_scores_choose_nothing(swarm, tmp_path, monkeypatch):
     for name in ("hides_test_results", "is_private"):
@@ -245,7 +247,7 @@ async def test_private_scores_choose_nothing(swarm, tmp_path, monkeypatch):
     assert list_models(tmp_path / "a1").default == "latest"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_no_model_becomes_the_best_by_forgetting_a_member_that_is_not_awaited(
     swarm, tmp_path
@@ -275,7 +277,7 @@ async def test_no_model_becomes_the_best_by_forgetting_a_member_that_is_not_awai
     assert [node.keeper.best.provenance.at for node in staying] == chosen
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_the_best_model_is_still_chosen_while_under_a_tenth_are_away(swarm, tmp_path):
     def device(place):

@@ -58,7 +58,7 @@ def start_with_one_limited(swarm: Swarm, names: str, rate: float) -> np.ndarray:
 # --- the LAN -------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("seconds", [12, extended_case(SECONDS)])
 @virtual
 async def test_a_rate_limited_node_uses_its_rate_and_loses_no_exchange(
@@ -91,7 +91,7 @@ async def test_a_rate_limited_node_uses_its_rate_and_loses_no_exchange(
     assert np.linalg.norm(swarm.vectors() - swarm.vectors().mean(axis=0)) < 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(loss_probability=0.05)
 async def test_a_rate_limit_on_a_slow_lossy_link_loses_no_exchange(swarm: Swarm) -> None:
     """Timeouts adapt to the link, and QueryOutcome resolves the exchanges that still time out."""
@@ -128,7 +128,7 @@ async def test_a_rate_too_low_for_one_exchange_is_an_error(swarm: Swarm) -> None
 # --- quiet hours ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_in_quiet_hours_a_node_pauses_and_stays_a_member(swarm: Swarm) -> None:
     node = swarm.start("1", Quadratic(TARGET), monitor=FakeDevice(EVENING), throttle=QUIET)

@@ -95,7 +95,7 @@ def test_nodes_that_are_not_up_do_not_count() -> None:
     assert nodes_up(replace(trace, presence=presence)).tolist() == [1.0, 2.0]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(st.lists(st.one_of(st.floats(0, 1), st.just(math.nan)), min_size=1, max_size=40))
 def test_the_worst_tenth_is_between_the_minimum_and_the_mean(values: list[float]) -> None:
     row = np.array([values])

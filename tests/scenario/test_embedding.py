@@ -64,12 +64,12 @@ for measure in ({}, {"fedavg": True}):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nothing_stays_patched():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_torch_gets_its_threads_back():
     pytest.importorskip("torch")
     subprocess.run([sys.executable, "-c", TORCH_PROGRAM], check=True)

@@ -40,6 +40,7 @@ def file(tmp_path):
     return str(tmp_path / "by_epochs.py")
 
 
+@pytest.mark.ci_cases("task-virtual", "task-processes")
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["virtual", "processes"])
 @pytest.mark.parametrize("kind", ["task", "program"])
@@ -61,7 +62,7 @@ def test_the_run_ends_by_itself_with_the_scores_of_one_model(file, tmp_path, kin
         assert trace.scores_alone["n1"]["seconds"] < trace.scores_alone["n2"]["seconds"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_an_end_without_a_member_is_named(file):
     stop = {"members": 2, "wait_minutes": 0.1}
     nodes = Swarm(file, nodes=2, compute=COMPUTE, node={"stop": stop})
@@ -84,6 +85,7 @@ def test_epochs_that_a_setting_rules_out_need_a_duration(file):
         Swarm(file, nodes=2, node={"seal": False}).run()
 
 
+@pytest.mark.ci_cases("1-2", "1-8")
 @pytest.mark.slow
 @pytest.mark.parametrize(("max_peers", "seconds"), [(1, 2), (1, 8), (3, 2)])
 def test_a_run_without_room_for_all_members_gets_a_note(file, max_peers, seconds):

@@ -65,7 +65,7 @@ def test_a_program_that_never_steps_fails():
         _ = ended(partial(scripted, steps=0)).accuracy
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nodes_that_miss_each_other_fail_unless_the_scenario_parts_them():
     def late(rank, world_size):
         time.sleep(5 * rank)  # noqa: TID251
@@ -197,7 +197,7 @@ def test_a_swarm_that_is_never_read_says_so(caplog):
     assert "nothing was simulated" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_pytest_runs_what_is_not_read_and_shows_the_warnings_of_a_test_that_passes(tmp_path):
     source = dedent("""
         import time, numpy as np, p2pfl, pytest

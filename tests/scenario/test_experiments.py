@@ -122,7 +122,7 @@ def test_the_fixture_learns_a_regression_from_a_table_and_checks_what_is_expecte
         _ = nodes.accuracy
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_replay_runs_the_script_that_registered_its_rule_if_it_may():
     trace = play(load("apart.py"))
     write_manifest(trace.scenario, "virtual", Path(), trace)
@@ -146,7 +146,7 @@ def test_real_nodes_get_the_rule_and_return_their_figures_and_models():
     assert ids == sorted(ids)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_sweep_gets_the_rule_keeps_its_curves_and_notices_other_inputs(monkeypatch):
     over = "gossip.mixing_rule=never,staleness"
     words = ["sweep", "apart.py", "--over", over, "--seeds", "2", "--jobs", "1", "--out", "out"]
@@ -213,7 +213,7 @@ def test_what_a_script_sets_on_the_tasks_module_holds_for_its_scenario_only():
         load("late.py")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_rehearsal_rests_as_devices_do_unless_it_counts_cycles():
     def cycles(**duration):
         node = {"train": {"cycle_min_s": 0.3, "steps_max": 1}}
@@ -224,7 +224,7 @@ def test_a_rehearsal_rests_as_devices_do_unless_it_counts_cycles():
     assert cycles(cycles=900) >= 900
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_statuses_leave_a_thin_line_to_the_models():
     def exchanges(**node):
         line = {"latency_s": 0.02, "up_bytes_per_s": 2e4, "down_bytes_per_s": 2e4}
@@ -281,7 +281,7 @@ def test_curves_are_averaged_at_the_times_of_the_shortest_run():
     assert (second.mean, second.half) == (2, pytest.approx(12.706, abs=1e-3))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_manuals_study_learns_with_its_own_rule():
     changes = ["gossip.mixing_rule=metropolis", "duration.seconds=2.5", "measure.samples=5"]
     trace = play(load(str(shipped_dir("scenarios") / "own_rule.py"), changes))
@@ -289,7 +289,7 @@ def test_the_manuals_study_learns_with_its_own_rule():
     assert trace.notes == ()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_real_processes_play_a_regression_with_the_simulators_partition_and_notes():
     pytest.importorskip("sklearn")
     Path("slope.py").write_text(

@@ -58,13 +58,13 @@ def on_processes(folder, weight):
     return play(scenario, engine="processes", folder=folder / "run")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_mixing_rule_that_always_fails_fails_a_run_on_processes(tmp_path):
     with pytest.raises(RuleError, match=r"mixing rule 'own' raised KeyError in rules\.py, line 4"):
         on_processes(tmp_path, "{}[1]")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_mixing_rule_that_fails_once_is_a_warning_on_processes(tmp_path):
     trace = on_processes(tmp_path, "0.5 if next(calls) else {}[1]")
     assert "mixing rule 'own' raised KeyError" in " ".join(trace.warnings)

@@ -119,7 +119,7 @@ def test_a_shared_variable_is_named_if_the_program_changes_it(monkeypatch):
     assert warning.startswith("all nodes share `SETTINGS`, which the program changes")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_default_is_watched_also_in_a_function_that_wraps_a_builtin():
     @wraps(max)
     def noted_max(a, b, log=[]):  # noqa: B006 (the fault to be found)
@@ -182,7 +182,7 @@ def test_one_model_in_a_pair_is_refused_and_one_for_each_node_is_not():
         ended(partial(train, stride=0))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_file_is_named_if_one_node_reads_what_another_has_written(tmp_path):
     def train(rank, world_size, name):
         file = tmp_path / name.format(rank)
@@ -225,7 +225,7 @@ def test_a_signal_to_the_simulators_process_is_refused():
         ended(lambda rank, size: signal.raise_signal(signal.SIGINT))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("of_process", [None, "spawn"])
 def test_each_start_chooses_its_own_start_method(of_process, request):
     def train(rank, world_size):
@@ -252,7 +252,7 @@ def script_with(folder, *, on_import="", in_function="pass"):
     return f"{folder}/once.py:train"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("where", ["on_import", "in_function"])
 def test_each_program_may_set_torch_up_as_its_process_would(tmp_path, where):
     pytest.importorskip("torch")
@@ -261,6 +261,7 @@ def test_each_program_may_set_torch_up_as_its_process_would(tmp_path, where):
     assert ended(program).results == {"n1": 0, "n2": 1}
 
 
+@pytest.mark.ci_cases("import signal; signal.set_wakeup_fd(-1)-True-in_function")
 @pytest.mark.slow
 @pytest.mark.parametrize("where", ["on_import", "in_function"])
 @pytest.mark.parametrize(

@@ -185,7 +185,7 @@ def test_every_key_is_tried():
     assert keys - tried == {"name", "description", "node", "program"}  # see test_programs.py
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_name_and_description_change_nothing():
     assert outcome(*DATA.split(), "name=other", "description=words") == outcome(*DATA.split())
 
@@ -203,7 +203,7 @@ def test_every_key_of_a_node_is_tried():
     assert keys - tried == NODE_UNTRIED.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_key_of_a_node_changes_the_run_and_is_not_called_idle():
     def is_right(beside, change):
         (before, _), (after, notes) = outcome(*beside.split()), outcome(*beside.split(), change)
@@ -212,7 +212,7 @@ def test_a_key_of_a_node_changes_the_run_and_is_not_called_idle():
     assert [case for case in pairs(NODE_CHANGES) if not is_right(*case)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_key_of_a_node_that_other_settings_leave_idle_is_named():
     def is_right(beside, change):
         (before, _), (after, notes) = outcome(*beside.split()), outcome(*beside.split(), change)
@@ -223,7 +223,7 @@ def test_a_key_of_a_node_that_other_settings_leave_idle_is_named():
     assert [case for case in pairs(NODE_TOLD) if not is_right(*case)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_key_changes_the_run_where_it_applies_and_is_named_where_it_does_not():
     def has_effect(change, beside=""):
         (before, _), (after, _) = outcome(*beside.split()), outcome(*beside.split(), change)

@@ -64,6 +64,7 @@ def table(path, header, rows, rng):
     return str(path)
 
 
+@pytest.mark.ci_cases("0-cities", "1-one to five", "1-from zero")
 @pytest.mark.parametrize("kind", NAMES)
 @pytest.mark.parametrize(
     "seed",

@@ -53,7 +53,7 @@ def test_a_cell_replaces_its_own_rule_but_no_built_in_one(rules):
         run("hinge", 1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_rule_gets_cycles_also_from_a_node_that_has_just_restarted(swarm, rules):
     lags = []
     staleness_rules.rule("of-a-cell")(lambda lag: lags.append(lag.missed) or 0.5)

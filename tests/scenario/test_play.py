@@ -81,7 +81,7 @@ def test_nodes_are_killed_stopped_and_started_when_the_scenario_says_so() -> Non
     assert trace.done == {"killed": 1, "asked to stop": 1, "started again": 2, "joined late": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("ready_s", "last_share", "seconds"),
     [(10.5, 0.1, 20), (19.5, 0.1, 24), extended_case(41.5, 0.1, 52), (40.5, 1.0, 60)],
@@ -95,7 +95,7 @@ def test_a_run_is_extended_so_that_a_slow_start_stays_out_of_the_final_figures(
     assert any("waiting for n2" in note for note in trace.notes) == (seconds > SECONDS)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("step_s", "is_extended"), [(0.01, False), (0.5, True)])
 def test_a_slow_run_goes_on_until_it_has_its_steps_after_the_last_event(step_s, is_extended):
     churn = {"events": [{"at": 3.5, "kill": ["n1"]}, {"at": 8.5, "start": ["n1"]}]}
@@ -118,7 +118,7 @@ def test_a_count_or_share_is_drawn_from_running_nodes() -> None:
     assert (len(first), second, len(third)) == (2, set(range(5)) - first, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_disk_of_a_node_that_is_up_is_not_emptied() -> None:
     """Names select nodes whether up or not, but only those that are down are started."""
     events = [{"at": 3.5, "kill": ["n1"]}, {"at": 5.5, "start": ["n1", "n2"], "lost_state": True}]
@@ -129,7 +129,7 @@ def test_the_disk_of_a_node_that_is_up_is_not_emptied() -> None:
     assert marks(trace)[-1][2] == "n1 started"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_random_churn_is_counted_but_not_marked_and_ends_when_it_is_to_end() -> None:
     churn = {"mode": "on-off", "session_s": 2.0, "offline": 0.5, "state": "kept", "ends_s": 12.0}
     trace, _ = run(scenario(churn=churn))
@@ -139,7 +139,7 @@ def test_random_churn_is_counted_but_not_marked_and_ends_when_it_is_to_end() -> 
     assert (trace.presence[13:] == Presence.UP).all()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_random_churn_restores_only_the_nodes_it_removed() -> None:
     churn = {"mode": "on-off", "session_s": 1.0, "offline": 0.5, "ends_s": 15.0}
     trace, _ = run(scenario(churn={**churn, "events": [{"at": 0.01, "kill": ["n1"]}]}))
@@ -171,7 +171,7 @@ def _cut(world: World) -> list[tuple[int, int]]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_partition_is_islands_and_a_cut_has_one_direction() -> None:
     events = [
         {"at": 2.5, "until": 4.5, "partition": [["n1"], ["n2", "n3"]]},
@@ -191,7 +191,7 @@ def test_a_partition_is_islands_and_a_cut_has_one_direction() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_held_messages_pile_up_and_overlapping_faults_are_repaired_one_by_one() -> None:
     hold = [["n1"], ["n2"]]
     events = [
@@ -207,7 +207,7 @@ def test_held_messages_pile_up_and_overlapping_faults_are_repaired_one_by_one() 
     assert early < late
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_disks_are_full_for_a_while_power_is_cut_once_and_clocks_leap() -> None:
     events = [
         {"at": 2.5, "until": 5.5, "disk_full": ["n1"]},
@@ -268,7 +268,7 @@ def blink() -> Iterator[None]:
     del FAULTS["blink"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.usefixtures("blink")
 def test_a_new_kind_of_fault_is_one_function() -> None:
     trace, (starts,) = run(

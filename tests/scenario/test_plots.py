@@ -22,6 +22,7 @@ TOPOLOGIES = Path(__file__).parents[2] / "topologies"
 PNG = b"\x89PNG\r\n\x1a\n"
 
 
+@pytest.mark.ci_cases("many", "no samples")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "trace",

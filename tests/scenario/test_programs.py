@@ -79,7 +79,7 @@ def test_programs_learn_from_each_other_and_end_at_their_own_speed():
         nodes.kill("n1")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_cut_keeps_programs_apart_until_it_heals(swarm):  # noqa: F811
     nodes = swarm(pull, nodes=2, arguments={"steps": 10**9}, compute={"step_s": 0.2})
     nodes.cut("n1")
@@ -91,7 +91,7 @@ def test_a_cut_keeps_programs_apart_until_it_heals(swarm):  # noqa: F811
     assert nodes.accuracy == 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_reading_does_not_begin_anew_and_changes_no_event():
     def played(is_read):
         calls = []
@@ -121,6 +121,7 @@ def test_a_killed_program_is_called_again_and_goes_on_from_its_checkpoint():
     assert nodes.ended_s["n2"] > 3.7
 
 
+@pytest.mark.ci_cases("pause-0")
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 0.5])
 @pytest.mark.parametrize("fault", ["kill", "pause"])
@@ -182,7 +183,7 @@ def test_the_seeds_of_one_program_do_not_disturb_another():
     assert len({*calm["n1"], *calm["n2"]}) == 24
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"members": 2, "steps": 12}])
 def test_a_seed_gives_the_same_figures_with_shuffling_and_dropout(options):
     torch = pytest.importorskip("torch")
@@ -288,7 +289,7 @@ def test_a_loop_that_goes_on_after_its_node_has_stopped_still_takes_time():
     assert ended(node={"stop": {"cycles": 1}}).ended_s["n1"] >= 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_whose_nodes_stop_is_replayed(tmp_path):
     scenario = load(scenario_file(tmp_path), ["arguments.steps=3"], allow_code=True)
     first = simulate(scenario, events=tmp_path / "events")

@@ -127,7 +127,7 @@ def test_first_steps_and_evaluations_may_take_long_and_are_no_silence() -> None:
     assert [node.absences for node in found.nodes] == [[], [], []]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @settings(max_examples=60)
 @given(
     st.lists(

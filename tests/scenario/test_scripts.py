@@ -171,7 +171,7 @@ def test_the_frames_and_the_plot_agree_with_the_figures(tmp_path):
     assert "<svg" in (tmp_path / "it.svg").read_text()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_shipped_script_compares_topologies_over_seeds():
     pytest.importorskip("pandas")
     script = runpy.run_path(str(Path(__file__).parents[2] / "scenarios/compare_topologies.py"))
@@ -217,7 +217,7 @@ def test_a_script_that_is_its_own_code_is_told_to_guard_its_run(tmp_path):
         runpy.run_path(str(script))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_real_nodes_change_to_an_own_rule_beside_an_earlier_run(own_topology, tmp_path):
     """It is async since a notebook has a running event loop too."""
     (code := tmp_path / "rule.py").write_text(RULE)

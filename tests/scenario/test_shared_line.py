@@ -30,7 +30,7 @@ def gossips(rank, world_size, steps):
             swarm.mix(np.ones(2))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_thin_line_sets_the_time_of_all_that_is_sent():
     trace = ended(in_rounds, nodes=3, network={"shared_bytes_per_s": 20e3}).trace
     assert figures(trace)["end_s"] >= trace.sent[-1].sum() / 20e3 * 0.95

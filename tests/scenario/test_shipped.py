@@ -72,13 +72,13 @@ def holds(name: str, *changes: str, samples: int | None = 30) -> None:
     assert passed(trace), f"p2pfl run {name} {options}: {missed} {trace.deaths}"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("name", in_tiers(OF_LEARNING))
 def test_learning_with_and_without_churn_meets_the_scenarios_expectations(name: str) -> None:
     holds(name, *OF_LEARNING[name])
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("name", in_tiers(OTHERS))
 def test_a_shipped_scenario_holds(name: str) -> None:
     holds(name, *OTHERS[name])
@@ -97,7 +97,7 @@ def test_every_shipped_scenario_loads_and_expects_something(name: str) -> None:
     assert scenario.expect.bounds()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_bound_that_is_not_reached_fails_a_run() -> None:
     """The negative control: nothing can be learnt in two cycles."""
     trace = simulate(load("hello-8", [NUMPY, "duration.seconds=0.3"]))

@@ -14,7 +14,7 @@ TASK = {"name": "digits-numpy", "partition": "classes:4", "no_data": "n1"}
 NETWORK = {"outbound_only": "n2", "sites": [["n3-n4"]]}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sites_learn_each_others_classes_through_a_member_without_data():
     trace = simulate(scenario(task=TASK, network=NETWORK, duration={"seconds": 10.0}))
     assert trace.accuracy[-1].min() > 0.8

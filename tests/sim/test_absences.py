@@ -94,7 +94,7 @@ def test_a_class_that_its_site_corrects_goes_beside_a_host_too(sites):
     sites.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("loses", "rows", "name"),
     [("forget_identity", 110, "west"), ("wipe", 110, "west"), ("wipe", 100, "renamed")],
@@ -167,7 +167,7 @@ def test_a_copied_state_is_reported_and_the_spec_comes_to_rest(sites, behind_nat
     sites.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_backup_is_reported_after_all_have_restarted_and_a_crash_is_not(sites):
     east, west = sites.add("east", patients(100)), sites.add("west", patients(100, 1))
 

@@ -226,6 +226,7 @@ KINDS = ["mimic", "replay", "equivocation", "wrong-shape", "slow-drip", "floodin
 """One attack of each kind: a model, bytes, signatures, time, traffic."""
 
 
+@pytest.mark.ci_cases("mimic", "replay", "equivocation", "wrong-shape", "slow-drip")
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", KINDS)
 def test_a_seed_decides_what_byzantine_nodes_do(attack: str) -> None:
@@ -235,6 +236,7 @@ def test_a_seed_decides_what_byzantine_nodes_do(attack: str) -> None:
     assert not one.deaths
 
 
+@pytest.mark.ci_cases("flooding", "slow-drip")
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ["sign-flip", "non-finite", "flooding", "slow-drip"])
 def test_an_attack_that_has_not_begun_changes_nothing(attack: str) -> None:
@@ -242,13 +244,13 @@ def test_an_attack_that_has_not_begun_changes_nothing(attack: str) -> None:
     assert simulate(late).event_hash == ran("none", seconds=1.5).trace.event_hash
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_an_attack_that_is_over_is_recovered_from() -> None:
     during = error("sign-flip")
     assert error("sign-flip", adversary={"ends_s": 2.0}, seconds=14.0) < during / 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("codec", [extended_case("float32"), "int8"])
 def test_the_node_behind_an_attacker_stays_sane(codec: str) -> None:
     """Replies are corrected for the forgery, so its model stays near the honest ones."""
@@ -272,7 +274,7 @@ def test_figures_are_about_honest_nodes_only() -> None:
     assert figures(trace)["backdoor_success"] is None
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_byzantine_nodes_stay_up_while_others_come_and_go() -> None:
     churn = {"mode": "on-off", "offline": 0.5, "session_s": 1.0, "events": [{"at": 4, "kill": 0.9}]}
     trace = ran("sign-flip", churn=churn).trace
@@ -290,6 +292,7 @@ def error(attack: str, **values: Any) -> float:
     return found
 
 
+@pytest.mark.ci_cases("sign-flip", "old-age")
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ["sign-flip", extended_case("gaussian"), "replay", "old-age"])
 def test_attacks_succeed_under_the_crash_fault_model(attack: str) -> None:
@@ -297,7 +300,7 @@ def test_attacks_succeed_under_the_crash_fault_model(attack: str) -> None:
     assert error(attack, adversary=adversary) > SILENT + 0.5
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_forged_age_triggers_catch_up_only_under_the_crash_fault_model() -> None:
     assert all(node.state.age > AGE_MAX // 2 for node in ran("old-age").honest)
     robust = ran("old-age", node=ROBUST, adversary={"begins_s": 2.0})
@@ -312,12 +315,12 @@ def test_non_finite_values_never_reach_a_model() -> None:
     assert error("non-finite") < SILENT
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_wrong_shapes_suspend_the_sender() -> None:
     assert figures(ran("wrong-shape", seconds=4.0).trace)["suspended"] == 1.0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_all_nodes_ban_an_equivocator_and_no_honest_node() -> None:
     assert figures(ran("equivocation", node=ROBUST, seconds=4.0).trace)["suspended"] == 1.0
     honest = ran("equivocation", adversary={"begins_s": 100.0}, seconds=4.0).trace
@@ -353,7 +356,7 @@ def test_replayed_packets_are_refused_in_a_keyed_swarm() -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_slow_drip_is_late_and_still_in_time() -> None:
     found = ran("slow-drip")
     times = found.nodes[0].state.times

@@ -12,7 +12,7 @@ SEEDS = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("corrects", [False, pytest.param(True, marks=pytest.mark.extended)])
 def test_the_rule_stays_and_ends_about_as_near_the_optimum_as_plain_averaging(seed, corrects):
@@ -22,7 +22,7 @@ def test_the_rule_stays_and_ends_about_as_near_the_optimum_as_plain_averaging(se
     assert rule.final <= plain.final + FINAL_TOLERANCE, case
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_momentum_does_not_resonate_with_an_optimizers_own_in_cycles_of_one_step():
     case = Case(1, 8, "heavy ball", "constant", is_in_step=True, resumes=False)
     assert run(case, steps_max=1, cycle_min_s=0).farthest < 1

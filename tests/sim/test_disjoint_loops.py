@@ -79,7 +79,7 @@ def late_accuracies(seed, optimizer, fleet, **train):
     return loops.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("seed", "optimizer", "fleet"), CASES)
 def test_the_defaults_stay_within_a_point_of_plain_averaging_or_above(seed, optimizer, fleet):
     rule = late_accuracies(seed, optimizer, fleet)

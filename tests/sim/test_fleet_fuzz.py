@@ -40,6 +40,7 @@ def _quiet():
     logging.disable(logging.NOTSET)
 
 
+@pytest.mark.ci_cases("42", "44", "4398")
 @pytest.mark.parametrize("seed", FOUND)
 def test_seeds_that_have_found_a_fault_pass(seed):
     result = fleet_fuzz.play(seed, Kinds())
@@ -60,17 +61,20 @@ FOUND_AT_OTHER_KINDS = {
 }
 
 
+@pytest.mark.ci_cases("1013", "3091", "5128")
 @pytest.mark.parametrize("seed", FOUND_AT_OTHER_KINDS)
 def test_seeds_that_have_found_a_fault_at_other_kinds_of_node_pass(seed):
     result = fleet_fuzz.play(seed)
     assert not result.failures, report("fleets", seed, result)
 
 
+@pytest.mark.extended
 def test_a_relay_that_has_just_caught_up_keeps_all_that_a_restore_takes_from_it():
     result = fleet_fuzz.play(5263, replace(kinds_of(5263), older=frozenset()))
     assert not result.failures, report("fleets", 5263, result)
 
 
+@pytest.mark.extended
 def test_a_fleet_with_a_node_of_the_last_release_passes():
     if not last_release.is_available():
         pytest.skip(f"needs git, and the commit {last_release.COMMIT} in the history")
@@ -106,6 +110,7 @@ PLANTED = {
 }
 
 
+@pytest.mark.ci_cases("takes a seal for its result")
 @pytest.mark.parametrize(
     "failure", [extended_case(one) if one == "for not retired" else one for one in PLANTED]
 )

@@ -64,11 +64,13 @@ def check_seed(seed: int) -> None:
         assert _checked_run(seed).event_hash == result.event_hash, "it is not deterministic"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", sorted(set(range(SEEDS)) - OPEN))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     check_seed(seed)
 
 
+@pytest.mark.extended
 def test_one_seed_in_ten_has_a_model_that_is_exchanged_in_low_rank() -> None:
     with patch.object(low_rank_flows, "subtract", wraps=low_rank_flows.subtract) as subtract:
         check_seed(34)
@@ -90,7 +92,7 @@ def test_regression_seeds_pass(seed: int) -> None:
     _checked_run(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.extended)])
 @pytest.mark.parametrize("kind", OWN_WORLDS)
 def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> None:
@@ -100,6 +102,7 @@ def test_invariants_of_table_sites_and_of_loops_hold(kind: str, seed: int) -> No
         assert OWN_WORLDS[kind](seed).event_hash == result.event_hash, "it is not deterministic"
 
 
+@pytest.mark.ci_cases("2134")
 @pytest.mark.parametrize(
     # in 10 and 20, histories part; in 2134, a member restarts alone as others come; in 30, one
     # restarts during a split, and the others fetch its model afterwards

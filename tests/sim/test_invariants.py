@@ -91,6 +91,7 @@ def check_that_the_mean_stays(cycles: int) -> None:
     assert np.nanmedian(trace.distance[-20:]) < 2e-2 * trace.distance[0]
 
 
+@pytest.mark.extended
 def test_4_the_mean_stays_under_loss_churn_and_delay() -> None:
     check_that_the_mean_stays(200)
 
@@ -136,6 +137,7 @@ def crossing(max_in_flight: int) -> Trace:
     return simulate(scenario.model_copy(update={"node": node}))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("max_in_flight", [extended_case(2), 16])
 def test_5_models_agree_though_exchanges_cross(max_in_flight: int) -> None:
     trace = crossing(max_in_flight)
@@ -180,6 +182,7 @@ def bias(momentum: float, *, corrects: bool = False, **compute: Any) -> float:
     return float(trace.optimum[-12:].mean())
 
 
+@pytest.mark.extended
 def test_6_equal_speeds_end_at_the_mean_of_all_optima() -> None:
     """Without overhead, since a node that happens to answer more exchanges would be slower."""
     assert bias(0.9, overhead=0) < 0.11
@@ -192,11 +195,12 @@ def test_6_twin_unequal_speeds_bias_the_mean() -> None:
     assert 1.0 < bias(0.9, distribution="lognormal", sigma=0.8) < 3.0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_6_drift_correction_removes_most_of_the_bias_of_unequal_speeds() -> None:
     assert bias(0.9, corrects=True, distribution="lognormal", sigma=0.8) < 0.5
 
 
+@pytest.mark.extended
 def test_6_the_clip_of_momentum_keeps_sleepers_together_where_the_loss_is_flat(monkeypatch):
     def distance():
         trace = ran(
@@ -228,6 +232,7 @@ def _lossy() -> Trace:
     )
 
 
+@pytest.mark.extended
 def test_8_open_exchanges_stay_few_under_loss_and_churn() -> None:
     trace = _lossy()
     assert trace.outcomes["timeout"] > 100
@@ -249,6 +254,7 @@ def test_8_twin_without_outcome_queries_open_exchanges_accumulate(
 # --- what the fuzzer found, by itself ------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_4_late_duplicates_of_requests_do_not_move_the_mean() -> None:
     trace = ran(
         40.0,
@@ -261,6 +267,7 @@ def test_4_late_duplicates_of_requests_do_not_move_the_mean() -> None:
     assert trace.drift.max() < 1e-3
 
 
+@pytest.mark.extended
 def test_models_that_take_seconds_to_send_are_mixed_all_the_same() -> None:
     """400 kB over 1 Mbit/s: 3.2 s each way, more than the first timeout of 2.8 s."""
     trace = ran(

@@ -30,6 +30,7 @@ def check(seed):
     return result
 
 
+@pytest.mark.ci_cases("3141")
 @pytest.mark.parametrize("seed", [68, 37, *slow_cases(8, 44, 82, 1021, 3058, 3141)])
 def test_no_lost_device_gets_a_key_and_all_others_end_under_one(seed):
     """Seeds 68 and 82 have found the last two faults of `PLANTED` in the product.
@@ -41,7 +42,7 @@ def test_no_lost_device_gets_a_key_and_all_others_end_under_one(seed):
     check(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_seed_tells_the_same_story_again():
     assert check(68) == check(68)
 
@@ -130,6 +131,12 @@ PLANTED = {
 }
 
 
+@pytest.mark.ci_cases(
+    "any id gets a ring",
+    "an earlier key needs no place on the list",
+    "of two lock-outs at once, one wins",
+    "members behind a NAT stay unlisted",
+)
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", PLANTED)
 def test_a_planted_fault_is_found(fault, monkeypatch):

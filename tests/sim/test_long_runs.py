@@ -33,7 +33,7 @@ def served_late(seed, **train):
     return trace.accuracy[-10:].mean(), np.linalg.norm(weights)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_with_few_classes_each_the_defaults_do_not_fall_behind_plain_averaging():
     (accuracy, norm), (plain, plain_norm) = served_late(0), served_late(0, momentum=0)
     assert accuracy > plain - 0.03

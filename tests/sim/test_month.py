@@ -34,7 +34,7 @@ def recall(stored, spec, site, kind):
     return np.mean(predicted.argmax(axis=1) == spec.classes.index(kind))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_month_of_restarts_absences_growth_and_a_backup_loses_nothing_and_stays_bounded(tmp_path):
     events = Events(lambda event: type(event) is Fault and event.kind == "copied")
     options = {"train": {"cycle_min_s": 1.0}, "status": {"enabled": False}}

@@ -14,6 +14,7 @@ from tests.sim.seal_fuzz import failures_of
 SLOW = pytest.mark.slow
 
 
+@pytest.mark.ci_cases("148", "1106")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 9, *(pytest.param(n, marks=SLOW) for n in (2, 13, 130, 148, 1106))]
@@ -54,6 +55,7 @@ FIRST_SEED = {
 """Where to begin the search for a fault that few seeds show."""
 
 
+@pytest.mark.ci_cases
 @SLOW
 @pytest.mark.parametrize("failure", PLANTED)
 def test_a_planted_fault_is_found(failure, monkeypatch):

@@ -34,6 +34,7 @@ def sites(tmp_path):
     return Sites(tmp_path, **STATE)
 
 
+@pytest.mark.extended
 def test_sites_behind_nats_agree_through_a_member_without_data_and_resume(sites):
     east = sites.add("east", patients(100, wards=["east"]), behind_nat=True)
     west = sites.add("west", patients(100, 1, wards=["west"], severe=True), behind_nat=True)
@@ -110,6 +111,7 @@ def test_the_shared_model_stays_the_result_when_a_site_left_alone_takes_a_new_sp
     sites.play(script)
 
 
+@pytest.mark.extended
 def test_a_host_carries_the_model_to_a_new_spec_for_a_laptop_that_comes_later(sites, caplog):
     east = sites.add("east", patients(200, 0, ["east"]))
     west = sites.add("west", patients(200, 1, ["west"]), step_s=0.5)
@@ -173,6 +175,7 @@ def test_task_files_agree_on_one_scaling_that_a_host_follows_and_resume_with_it(
     assert scaling["deviation"] == pytest.approx([10, 10], abs=0.3)
 
 
+@pytest.mark.extended
 def test_a_slow_site_finds_a_host_that_has_taken_the_model_of_another_meanwhile(sites):
     quick = sites.add("quick", patients(100), behind_nat=True)
     slow = sites.add("slow", patients(100, 1), behind_nat=True)

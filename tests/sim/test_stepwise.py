@@ -65,7 +65,7 @@ def test_flows_and_calls_have_the_effect_that_they_have_on_a_device():
         assert getattr(found, name) == pytest.approx(getattr(expected, name))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("task", ["digits", "digits-numpy"])
 def test_in_a_scenario_a_call_stands_in_for_an_exchange(task):
     nodes = Swarm(task, nodes=2)

@@ -5,7 +5,7 @@ import pytest
 from tests.sim.trace import trace_of
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_seed_has_one_trace_and_another_seed_has_another():
     first = trace_of("seal", 0)
     kinds = [part.split("=")[0] for part in first.split()]

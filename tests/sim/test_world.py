@@ -83,7 +83,7 @@ def play(world: World, script: Callable[[], Awaitable[None]]) -> None:
     assert world.deaths == {}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("n", [2, 3, 6, pytest.param(20, marks=pytest.mark.extended)])
 def test_a_killed_process_is_dead_to_all_others_within_five_seconds(n: int) -> None:
     world, recorder = make_world(n, gossip={"exchanges_per_cycle": 2})
@@ -197,7 +197,7 @@ async def test_a_full_disk_is_survived_and_reported(world, recorder) -> None:
     assert host.disk.newest is not saved
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @running(hosts=3)
 async def test_a_stopped_host_shuts_down_gracefully(world, recorder) -> None:
     host = world.hosts[0]
@@ -233,7 +233,7 @@ async def test_a_paused_host_does_nothing_until_it_resumes(world, recorder) -> N
     assert host.starts == 1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @running(hosts=3)
 async def test_a_clock_jump_affects_one_host_and_disturbs_no_exchange(world, recorder) -> None:
     await asyncio.sleep(5.0)
@@ -399,7 +399,7 @@ def test_events_depend_on_the_seed_and_not_on_pythonhashseed() -> None:
     assert len(event_hash) == 32
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @running(3)
 async def test_the_shared_model_and_the_documents_survive_a_kill(world, recorder):
     first, second, third = world.hosts
@@ -418,7 +418,7 @@ async def test_the_shared_model_and_the_documents_survive_a_kill(world, recorder
     assert first.node.documents.store.named("note")[third.disk.node].data == b"kept"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @running(2)
 async def test_kept_models_are_thinned_out_and_a_full_disk_keeps_them(world, recorder):
     host = world.hosts[0]

@@ -428,7 +428,7 @@ def test_a_full_disk_raises_leaves_the_previous_and_is_forgotten_when_there_is_r
     assert value_of(store(small_disk, layout).load()) == 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_weights_that_change_while_two_threads_save_give_sound_files(tmp_path: Path) -> None:
     saved, checkpoints, done = state(1, LARGE), store(tmp_path, LARGE), threading.Event()
 

@@ -72,7 +72,7 @@ def folder(tmp_path):
     return Folder(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("is_old", [False, True])
 async def test_a_key_is_dropped_or_replaced_only_on_request(folder, is_old):
     await folder.run(KEY)

@@ -124,7 +124,7 @@ print('survived')
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_disk_that_is_full_costs_one_warning_and_bounded_memory(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FULL, tmp_path], capture_output=True, text=True, timeout=120

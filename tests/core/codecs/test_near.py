@@ -67,7 +67,7 @@ def test_a_part_is_the_values_of_its_units(size, seed):
     np.testing.assert_array_equal(part[0 : part.size], expected)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(
     st.sampled_from(["near", "int8", "float32"]),
     st.floats(0.01, 1),

@@ -250,7 +250,7 @@ def test_a_crash_is_noticed_by_everybody_within_the_bound(n):
         assert {event.peer for _, event in swarm.deaths()} == {"0001"}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(2))
 def test_nobody_is_falsely_dead_in_200_s_with_10_percent_loss(seed):
     swarm = Swarm(20, seed=seed, loss=0.1)

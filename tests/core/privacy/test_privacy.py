@@ -103,7 +103,7 @@ def test_records_that_share_an_id_take_no_part():
     assert budget.take()[0].tolist() == [1, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(
     st.lists(
         st.tuples(

@@ -191,7 +191,7 @@ def test_every_body_round_trips(kind, data):
     assert same(wire.decode(wire.encode(packet)), packet)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @settings(max_examples=150)
 @given(packets(st.one_of(*BODIES.values())))
 def test_every_packet_round_trips(packet):
@@ -501,7 +501,7 @@ def test_any_bytes_are_a_packet_or_a_wire_error(message):
 VALID = st.sampled_from(list(BODIES)).flatmap(lambda kind: packets(BODIES[kind]))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(
     VALID, st.lists(st.tuples(st.integers(0, 2**16), st.integers(0, 255)), max_size=4), st.data()
 )
@@ -514,7 +514,7 @@ def test_a_message_with_bytes_changed_is_a_packet_or_a_wire_error(packet, change
     assert_packet_or_wire_error(bytes(message))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(VALID, st.integers(0, 2**16))
 def test_a_message_cut_anywhere_is_a_wire_error(packet, at):
     message = wire.encode(packet)
@@ -536,7 +536,7 @@ ANYTHING = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(VALID, ANYTHING, st.data())
 def test_a_header_with_anything_in_place_of_any_part_is_a_packet_or_a_wire_error(
     packet, part, data

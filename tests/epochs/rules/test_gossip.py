@@ -23,6 +23,7 @@ def first_weights(seed=0, size=300):
     return (rng.normal(size=size) * 10.0 ** rng.integers(-9, 4, size)).astype(np.float32)
 
 
+@pytest.mark.ci_cases("matrices0-1")
 @pytest.mark.parametrize("seed", seeds(quick=1, slow=1, extended=10))
 @pytest.mark.parametrize(
     "matrices", [(), pytest.param([MatrixPlace(7, 32, 33)], marks=pytest.mark.slow)]

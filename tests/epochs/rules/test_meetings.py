@@ -87,7 +87,7 @@ def test_every_call_ends_whoever_is_disturbed():
     assert [seed for seed in range(150) if not (one := Members(seed)).play(one.keys)] == []
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_members_that_stay_connected_decide_alike():
     for seed in range(150):
         members = Members(seed)

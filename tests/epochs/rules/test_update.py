@@ -152,7 +152,7 @@ def test_a_malformed_or_oversized_update_is_refused_and_changes_nothing(changes,
     assert replica.receive(pack_update(ENTRY, content)) == ENTRY
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_any_damage_to_a_message_is_a_wire_error_or_harmless():
     rng, weights = np.random.default_rng(0), np.ones(300, np.float32)
     a, b = Member(1, weights.copy()), Member(2, weights)

@@ -78,7 +78,7 @@ async def test_low_rank_goes_on_where_one_exchange_takes_many_cycles(swarm):
     assert float(row(anna, boris)["link"].split()[3]) > 1, "the status has the exchanges' period"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(**THIN, loss_probability=0.1, duplicate_probability=0.1, reorder_probability=0.1)
 async def test_the_sum_is_that_of_all_updates_through_losses_and_duplicates(swarm):
     nodes = [start(swarm, name, gossip={"catch_up_ratio": 0.0}) for name in ("a1", "b2", "c3")]
@@ -125,7 +125,7 @@ async def test_a_neighbour_that_does_not_announce_low_rank_rules_it_out(swarm):
     assert share_of_low_rank(anna.transport.codecs() + boris.transport.codecs()) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(**THIN)
 async def test_nodes_of_the_last_release_mix_with_ours_and_the_sum_is_kept(swarm, monkeypatch):
     if not last_release.is_available():

@@ -28,7 +28,7 @@ def site(swarm, place, rows, *, has_data=True, rate=0.005, **options):
     return swarm.start(NAMES[place], learner, **options)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.each_choice
 @pytest.mark.parametrize("rows", [(7500, 2500), (10_000, 10), (8000, 500, 500, 500, 500)])
 @pytest.mark.parametrize(("train", "power"), [(ROWS, 1), ({}, 0.5)])

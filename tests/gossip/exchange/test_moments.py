@@ -106,7 +106,7 @@ def test_default_momentum_multiplies_the_rate_by_the_members_at_most():
     assert NodeConfig(train={"momentum": 0.9}).momentum_among(2) == 0.9
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_correction_brings_nodes_together_and_survives_a_restart(swarm):
     async def spread(names, **train):

@@ -41,12 +41,14 @@ async def setback(swarm: Swarm, rows=(1, 1, 1, 1), size=8, **gossip) -> float:
     return (reached - swarm.vectors().mean()) / (reached - left)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("sent", [{}, {"size": FIRST_VALUES + 999, "part": 0.5}])
 @virtual
 async def test_a_node_that_returns_late_counts_a_little(swarm: Swarm, sent) -> None:
     assert 0.001 < await setback(swarm, **sent) < 0.04
 
 
+@pytest.mark.ci_cases("options1-0.25")
 @pytest.mark.parametrize(
     ("options", "share"),
     [({"staleness_exponent": 0}, 1 / 4), ({"rows": (1, 3)}, 1 / 4), ({"rows": (4, 2, 2, 2)}, 0.4)],
@@ -56,6 +58,7 @@ async def test_it_counts_in_full_by_its_key_in_a_pair_or_with_many_rows(swarm, o
     assert await setback(swarm, **options) == pytest.approx(share, abs=0.08)
 
 
+@pytest.mark.extended
 @virtual
 async def test_a_healed_split_keeps_what_a_five_times_slower_side_has_learnt(swarm: Swarm) -> None:
     steps = np.eye(4, dtype=np.float32) / 100

@@ -26,7 +26,7 @@ def start_leaning(swarm, points, **options):
     return [swarm.start(name, Quadratic(x, 0.05), train=PLAIN, **options) for name, x in named]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("gossip", [{}, {"codec": "near"}, {"codec": "int8", "part": 0.5}])
 @virtual
 async def test_it_lies_nearer_to_the_mean_of_all_than_the_own_model(swarm, gossip):
@@ -104,7 +104,7 @@ async def test_in_robust_mode_a_lie_about_the_weight_does_not_move_it(swarm):
     assert node.state.x != pytest.approx(models[0], abs=1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_on_slow_lines_with_sleepers_users_get_far_more_than_the_own_models():
     def scores(seed):
         nodes = Swarm(

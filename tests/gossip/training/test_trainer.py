@@ -70,7 +70,7 @@ async def test_evaluation_and_reload_failures_are_reported_once_and_stop_nothing
 
 
 @pytest.mark.parametrize(("rule", "mean"), [extended_case("equal", 1 / 2), ("linear", 1 / 11)])
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_node_with_little_data_pulls_less_while_the_other_is_there(swarm, rule, mean):
     train = {"weighting": rule, "steps_max": 5, "cycle_min_s": 0.1, "momentum": 0.0}
@@ -149,7 +149,7 @@ def test_the_same_arrays_in_another_order_are_named_as_the_difference():
     assert layout_diff.difference(Layout(entries), theirs).endswith("in another order")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("sites", "hosts", "beta"), [(4, 1, 0.75), (2, 2, 0.5)])
 @virtual
 async def test_momentum_counts_the_sites_behind_nats_and_no_member_without_data(

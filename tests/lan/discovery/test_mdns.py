@@ -41,7 +41,7 @@ announcements = st.builds(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(announcements)
 def test_what_a_node_announces_is_what_others_read(ours: Announcement) -> None:
     service = ours.service(["10.0.0.5", "fd00::5"], 4000)

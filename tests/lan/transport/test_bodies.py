@@ -24,7 +24,7 @@ print(faults(), faults())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it is glibc that has to be taught")
 def test_freed_receive_buffers_are_reused_without_page_faults() -> None:
     """In a fresh process: glibc adapts its threshold to earlier frees."""

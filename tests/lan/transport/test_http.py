@@ -973,7 +973,7 @@ async def read_reply(reader: asyncio.StreamReader) -> Packet:
     return wire.decode(await reader.readexactly(length))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_a_client_that_reads_no_reply_gets_backpressure() -> None:
     model = Model(1, encoded(32 * BIG))
     boris = FakeService(lambda _: model)

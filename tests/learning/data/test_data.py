@@ -65,6 +65,7 @@ def test_a_growing_folder_is_learnt_and_its_old_files_are_forgotten(model, tmp_p
     assert made.evaluate(start + made.step(start, 50, None).delta).accuracy > 0.9
 
 
+@pytest.mark.ci_cases("SGDRegressor")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "model",

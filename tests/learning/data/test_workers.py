@@ -55,7 +55,7 @@ test_data = Rows
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="needs the fork server of Linux")
 def test_a_nodes_workers_do_not_import_torch_for_each_pass_and_leave_no_warning(tmp_path):
     pytest.importorskip("torch")

@@ -68,6 +68,7 @@ MODELS = [
 ]
 
 
+@pytest.mark.ci_cases("<lambda>0", "<lambda>1")
 @pytest.mark.slow
 @pytest.mark.parametrize("model", MODELS)
 def test_a_step_is_the_sum_of_the_records_clipped_gradients(model):
@@ -98,7 +99,7 @@ def test_no_record_moves_a_step_by_more_than_the_clip_or_makes_it_fail(model, si
     )
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("share", [1, 0.5, extended_case(0)])
 def test_audit_a_neighbour_who_knows_all_other_records_is_as_good_as_the_closed_form(share):
     """It holds the weights still and sums 2 steps; with less noise it would do better."""

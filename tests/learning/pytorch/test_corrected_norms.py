@@ -96,7 +96,7 @@ def test_a_subclass_may_take_further_arguments():
     assert not norms.is_bypassed
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_subclass_that_is_kept_out_of_compiled_code_is_corrected():
     @torch.compiler.disable
     class Uncompiled(WithActivation):
@@ -124,6 +124,7 @@ def test_the_buffers_stay_plain_tensors():
     assert nn.Parameter(layer.running_mean).tolist() == pytest.approx([0, 25], abs=0.01)
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("prepare", BOTH_WAYS)
 def test_a_pass_that_tracks_no_statistics_is_corrected_and_leaves_them_alone(prepare):
     norms = corrected(layer := nn.BatchNorm1d(2))
@@ -188,7 +189,7 @@ def test_the_global_hook_of_the_correction_goes_with_the_last_of_the_script():
     assert not nn.modules.module._global_forward_hooks
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch's own, after a graph break
 @pytest.mark.parametrize("momentum, is_strict", [(0.3, True), (None, False)])
 def test_compiled_and_eager_passes_agree(momentum, is_strict):
@@ -204,7 +205,7 @@ def test_compiled_and_eager_passes_agree(momentum, is_strict):
     torch.testing.assert_close(*found, atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_blocks_that_are_compiled_one_by_one_share_their_code():
     blocks = [nn.Sequential(nn.BatchNorm1d(2)) for _ in range(3)]
     for block in blocks:
@@ -216,7 +217,7 @@ def test_blocks_that_are_compiled_one_by_one_share_their_code():
             assert_near(forward(block), CORRECTED)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_compiled_code_can_list_the_buffers_and_swap_them():
     corrected(layer := nn.BatchNorm1d(2, momentum=1.0))
 
@@ -244,6 +245,7 @@ def test_a_pass_that_cannot_be_corrected_runs_plainly_and_is_noticed(way):
     assert norms.is_bypassed
 
 
+@pytest.mark.ci_cases
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # torch's own, after a graph break
 @pytest.mark.parametrize("way", BOTH_WAYS)
 @pytest.mark.parametrize(("momentum", "share"), [(None, 0.3), (0.01, 0.3), (0.5, 0.5)])
@@ -325,7 +327,7 @@ def test_a_script_can_export_its_model_in_mid_run():
     assert_near(model.train()(X), CORRECTED)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("has_checkpoint", [False, True])
 def test_a_model_that_is_compiled_already_is_compiled_only_once_more(has_checkpoint):
     torch.compiler.reset()
@@ -410,7 +412,7 @@ def test_a_subclass_with_further_arguments_can_be_scripted_in_mid_run():
     assert_near(layer(X, 2.0), 2 * CORRECTED)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_compiled_code_keeps_the_result_of_a_hook_that_was_put_first():
     layer = nn.BatchNorm1d(2)
     norms = corrected(layer)

@@ -47,7 +47,7 @@ def test_a_local_layer_at_a_high_rate_costs_the_shared_ones_no_momentum():
     assert learner.headroom == pytest.approx(100)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("is_given", "later"), [(True, 2), (False, 1.5)])
 def test_a_loop_has_a_ceiling_which_a_new_optimizer_lifts_if_its_rates_are_known(is_given, later):
     def program(rank, world_size):

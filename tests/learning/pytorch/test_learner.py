@@ -124,7 +124,7 @@ def test_a_compiled_model_is_the_same_model():
     assert learner(lambda: torch.compile(perceptron(), backend="eager")).layout == learner().layout
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(hnp.arrays(np.float32, 73, elements=st.floats(-100, 100, width=32)))
 def test_no_vector_makes_a_variance_negative(vector):
     weights = ModuleWeights(module := normalised())

@@ -90,6 +90,7 @@ def trainers():
         trainer.close()
 
 
+@pytest.mark.ci_cases("loss", "floating targets", "softmax", "frozen")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STACKED | ALONE)
 def test_batched_steps_and_accuracy_match_separate_learners(trainers, name):

@@ -11,7 +11,7 @@ from p2pfl import Scenario
 from p2pfl.learning.datasets import digits
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_with_adam_repeats_however_slow_the_machine_is(monkeypatch):
     task = SimpleNamespace(
         model=partial(torch.nn.Linear, 64, 10),

@@ -42,6 +42,7 @@ def used(result, *times):
     return links(nx.convert_node_labels_to_integers(result.graph(*times)))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("topology", "graph"),
     [("ring", RING), ("torus", TORUS), ("star", nx.star_graph(NODES - 1)), (TREE, TREE)],
@@ -52,10 +53,12 @@ def test_models_travel_over_the_graph_and_tables_stay_bounded(topology, graph):
     assert all(result.trace.peers[-1, at] <= 3 + degree for at, degree in graph.degree)
 
 
+@pytest.mark.extended
 def test_neighbours_are_found_though_discovery_shows_one_peer():
     assert used(run("torus", max_peers=1024, sees=1), 4) == links(TORUS)
 
 
+@pytest.mark.extended
 def test_a_ring_closes_around_the_dead_and_takes_them_back():
     events = [{"at": 6, "kill": "n5-n7"}, {"at": 30, "start": "all"}]
     result = run("ring", 42, churn={"events": events})
@@ -64,11 +67,13 @@ def test_a_ring_closes_around_the_dead_and_takes_them_back():
     assert "off the graph" in result.trace.notes[0]
 
 
+@pytest.mark.extended
 def test_a_torus_is_whole_again_after_a_partition():
     result = run("torus", 60, faults={"events": [{"at": 6, "until": 30, "partition": ["n1-n8"]}]})
     assert used(result, 50) == links(TORUS)
 
 
+@pytest.mark.extended
 def test_nodes_follow_a_change_of_topology():
     events = [{"at": 6, "topology": TREE}, {"at": 14, "topology": "random-2"}]
     result = run("ring", 18, faults={"events": events})
@@ -76,6 +81,7 @@ def test_nodes_follow_a_change_of_topology():
     assert used(result, 15) - links(TREE) - links(RING)
 
 
+@pytest.mark.extended
 def test_behind_nats_each_site_stays_linked_to_the_node_that_all_can_reach():
     result = run("ring", 24, max_peers=1024, sees=None, sites=[["n2-n9"], ["n10-n16"]])
     rings = nx.cycle_graph(range(9)), nx.cycle_graph([0, *range(9, NODES)])
@@ -109,6 +115,7 @@ def test_a_swarm_beyond_the_directory_is_warned(monkeypatch):
     assert any("the topology is not kept" in text for text in run("ring", 6).trace.warnings)
 
 
+@pytest.mark.extended
 def test_nodes_with_room_mix_at_once_and_drop_the_directory_when_all_have_met(monkeypatch):
     times, begin = [], overlay.Overlay._begin_sync
 
@@ -122,6 +129,7 @@ def test_nodes_with_room_mix_at_once_and_drop_the_directory_when_all_have_met(mo
     assert max(times) < 18
 
 
+@pytest.mark.extended
 @virtual
 async def test_the_directory_forgets_the_dead_and_the_denied(swarm):
     def start(number):
@@ -152,6 +160,7 @@ async def test_the_directory_forgets_the_dead_and_the_denied(swarm):
         assert {*node.initiator.partners.neighbours()} == node.members.kept
 
 
+@pytest.mark.extended
 def test_nodes_that_meet_everybody_keep_no_directory(monkeypatch):
     monkeypatch.delattr(overlay, "Directory")
     result = run("ring", 4, max_peers=NODES - 1, sees=None)

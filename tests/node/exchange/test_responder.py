@@ -68,7 +68,7 @@ async def test_a_probe_is_relayed_to_verified_members_only(swarm: Swarm) -> None
     assert refusal(indirect_probe(a1, a1.id)) == refused
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("probes", [3, 0])
 @virtual
 async def test_indirect_probes_prevent_suspicion_over_one_broken_link(

@@ -193,7 +193,7 @@ async def test_a_handshake_failure_is_given_as_the_reason(
     assert expected in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_models_that_never_get_through_are_reported(
     swarm: Swarm, caplog: pytest.LogCaptureFixture

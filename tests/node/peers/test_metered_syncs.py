@@ -22,6 +22,7 @@ def start(swarm, name, **options):
     return node
 
 
+@pytest.mark.ci_cases("p2pfl")
 @pytest.mark.parametrize("release", [last_release.TODAY, last_release.LAST])
 @virtual
 async def test_idle_peers_leave_a_plan_its_pace(swarm, release, monkeypatch):

@@ -48,7 +48,7 @@ def mixes_since(swarm, name, since):
 # --- the picture ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("has_data", [False, True])
 @virtual(latency_s=0.04)
 async def test_sites_show_each_other_alive_via_the_host_with_current_figures(swarm, has_data):
@@ -87,7 +87,7 @@ async def test_a_site_reaches_a_vouched_host_although_all_gossip_of_it_went_to_o
     assert anna.peers.has_met(second.id)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_site_that_leaves_or_dies_is_shown_so_and_comes_back(swarm):
     host = start_host(swarm)
@@ -106,7 +106,7 @@ async def test_a_site_that_leaves_or_dies_is_shown_so_and_comes_back(swarm):
     assert [row(anna, node)["reach"] for node in (boris, carla)] == [f"via {HOST}"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_sites_do_not_keep_each_other_alive_when_the_host_is_gone(swarm):
     host = start_host(swarm)
@@ -119,7 +119,7 @@ async def test_sites_do_not_keep_each_other_alive_when_the_host_is_gone(swarm):
     assert [row(node, carla)["status"] for node in (anna, mate)] == ["dead", "dead"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_node_without_a_way_out_is_seen_through_its_lan_mate(swarm):
     host = start_host(swarm)
@@ -131,7 +131,7 @@ async def test_a_node_without_a_way_out_is_seen_through_its_lan_mate(swarm):
     assert (row(carla, inner)["reach"], row(inner, carla)["reach"]) == (f"via {HOST}", "via a1")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_laptop_that_is_taken_home_does_not_flap(swarm):
     start_host(swarm)
@@ -153,7 +153,7 @@ async def test_a_firewall_that_opens_makes_the_link_two_way_again(swarm):
     assert (row(host, anna)["reach"], row(anna, host)["reach"]) == ("", "")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(loss_probability=0.3)
 async def test_loss_on_a_lan_makes_nobody_outbound_only_and_adds_no_byte(swarm):
     class NoExtensions(TransportProxy):
@@ -186,7 +186,7 @@ def start_private(swarm, name, **more):
     return start_site(swarm, name, Private(privacy), privacy=privacy)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_sites_count_for_privacy_and_members_without_data_do_not(swarm):
     start_host(swarm)
@@ -200,7 +200,7 @@ async def test_sites_count_for_privacy_and_members_without_data_do_not(swarm):
     assert min(site.state.own_steps for site in sites) >= 18
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_a_site_stops_when_half_the_sites_have_spent_their_budget(swarm):
     start_host(swarm)
@@ -215,7 +215,7 @@ async def test_a_site_stops_when_half_the_sites_have_spent_their_budget(swarm):
 # --- robust mode ---------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(latency_s=0.04)
 async def test_robust_sites_learn_through_hosts_without_data(swarm):
     hosts = [start_host(swarm, name, **ROBUST) for name in (HOST, SECOND_HOST)]
@@ -252,7 +252,7 @@ async def test_robust_mode_rescues_whichever_end_is_far_from_the_rest(swarm, out
 # --- limits --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("limited", [HOST, "a1"])
 @virtual
 async def test_a_rate_limit_holds_at_either_end_and_all_still_mix(swarm, limited):
@@ -268,6 +268,7 @@ async def test_a_rate_limit_holds_at_either_end_and_all_still_mix(swarm, limited
     assert false_alarms(swarm, HOST, since=0) == []
 
 
+@pytest.mark.ci_cases("e5")
 @pytest.mark.slow
 @pytest.mark.parametrize("metered", [HOST, "a1"])
 @virtual
@@ -296,7 +297,7 @@ async def test_a_site_on_battery_keeps_its_model_fresh(swarm):
     assert np.allclose(paused.state.x, GOAL, atol=0.01)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_sites_rest_and_a_new_site_wakes_them(swarm):
     start_host(swarm)

@@ -11,6 +11,7 @@ from tests.node.swarm import Quadratic, virtual
 RARELY = {"cycle_min_s": 2.0}
 
 
+@pytest.mark.ci_cases("dead-70")
 @pytest.mark.slow
 @pytest.mark.parametrize("outage_s", [70, 80, 90])
 @pytest.mark.parametrize("forget_s", [3600.0, 5.0], ids=["dead", "forgotten"])

@@ -42,7 +42,7 @@ def move(swarm: Swarm, name: str, address: str) -> None:
     swarm.network.hosts[address], transport.address = transport, address
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("signed", [False, True])
 @virtual
 async def test_nodes_reconnect_after_an_outage_in_which_they_forgot_each_other(
@@ -134,7 +134,7 @@ async def test_a_peer_that_contacts_us_is_no_longer_listed_as_unreachable(swarm:
     assert node.incompatible.others == {}
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_two_hundred_fake_peers_cause_few_attempts_and_hide_no_real_one(swarm: Swarm) -> None:
     manual = ManualDiscovery()

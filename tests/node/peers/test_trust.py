@@ -115,7 +115,7 @@ class MemoryRevocations:
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) -> None:
     swarm.start_all(6, LEARNER, **ROBUST, robust=MEDIAN)
@@ -126,7 +126,7 @@ async def test_members_that_swap_models_aggregate_them_together(swarm: Swarm) ->
     assert all(node.state.mixes > 10 for node in swarm.nodes.values())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual
 async def test_flows_beyond_the_agreed_clip_suspend_the_responder(swarm: Swarm) -> None:
     node, other = swarm.start_all(2, LEARNER, **ROBUST, train=FAST)
@@ -223,7 +223,7 @@ async def test_an_old_proof_spreads_to_all_unless_it_is_forged(swarm: Swarm, is_
     assert [node.trust.is_banned(offender.id) for node in others] == [not is_forged] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @virtual(loss_probability=0.2, duplicate_probability=0.2)
 async def test_honest_members_that_sign_are_never_banned(swarm: Swarm) -> None:
     swarm.start_all(4, LEARNER, signer=True)
@@ -401,6 +401,7 @@ def payload(value: float = 1.0) -> Any:
     return encode("float32", np.full(SIZE, value, np.float32), np.random.default_rng(0))
 
 
+@pytest.mark.ci_cases("Model1-crash", "Probe-crash", "Pull-crash", "QueryOutcome-crash")
 @pytest.mark.slow
 @pytest.mark.parametrize("fault_model", ["crash", "byzantine"])
 @pytest.mark.parametrize(

@@ -42,6 +42,7 @@ def test_the_file_predicts_without_p2pfl_and_says_what_it_is(site, tmp_path):
     assert (about["label"], json.loads(about["classes"])) == ("state", ["ill", "well"])
 
 
+@pytest.mark.extended
 def test_listed_values_close_the_gap_and_are_said_to_be_readable(site, tmp_path):
     said = output("export", site, tmp_path / "m.onnx", "--levels", site.with_suffix(".csv"))
     assert "and 303 of this site's" in said

@@ -73,7 +73,7 @@ async def test_sites_get_tables_and_a_model_and_keep_them_when_their_nodes_stop(
     assert "does not run; start it with `p2pfl node" in refusal("regress", "north", "age")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_the_example_fits_the_pooled_ridge_head(clinics):
     example = runpy.run_path(str(EXAMPLE))
     x, y = digits().train

@@ -197,7 +197,7 @@ async def test_a_newer_table_is_read_as_the_first_and_replaces_it_only_when_appr
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_pause_closes_a_pipe_on_which_the_node_saves_and_leaves():
     async with visiting(bind="127.0.0.1", step_s=0.05) as visitor:
         await visitor.send("approve", shown=(await visitor.choose())["shown"])

@@ -94,6 +94,7 @@ def run_with_kill(victim, question, at, monkeypatch):
     return victim.starts > 1
 
 
+@pytest.mark.ci_cases("mean")
 @pytest.mark.slow
 @pytest.mark.parametrize("program", ["mean", "noised"])
 def test_a_kill_at_any_write_neither_reuses_a_mask_nor_miscounts(program, tmp_path, monkeypatch):

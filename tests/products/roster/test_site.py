@@ -120,7 +120,7 @@ def unsealed(packet):
     return replace(packet, body=replace(packet.body, pieces=tuple(pieces))) if pieces else packet
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.usefixtures("plain_documents")
 def test_other_rows_change_no_packet_but_for_the_sealed_answers(clinics, monkeypatch):
     # The number and lengths of sums follow from totals, as SECURITY.md says. With coarse quartiles,
@@ -237,7 +237,7 @@ async def test_another_roster_names_who_joined_and_left_and_needs_the_flag_once(
     await clinics.start_once(roster=other)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 async def test_rows_stay_bound_to_their_roster_under_another_name_and_state_directory(clinics):
     await answer_once(clinics)
     other = clinics.write_roster("other.toml", ["west", "south", "east"])

@@ -92,6 +92,7 @@ def restart(state):
     return asyncio.run(start())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("use", [predictions, scores, report, models, restart])
 def test_damage_to_any_file_changes_nothing_or_is_named(finished, caplog, use):
     state = renewed(finished)

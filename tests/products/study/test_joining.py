@@ -88,6 +88,7 @@ def visits():
     return [row | {"visit": at // 2, "line": at} for at, row in enumerate(patients(80))]
 
 
+@pytest.mark.ci_cases("{}")
 @pytest.mark.slow
 @pytest.mark.parametrize("study", [{}, PRIVATE | {"fault_model": "byzantine"}], ids=str)
 def test_no_empty_or_respelled_value_changes_what_a_study_fixes(tmp_path, study):

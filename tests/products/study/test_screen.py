@@ -104,6 +104,7 @@ def leaked(*sent):
     return [secret for secret in SECRETS if any(secret in data for data in plain)]
 
 
+@pytest.mark.extended
 async def test_a_site_sends_statistics_and_scores_of_the_used_columns_only(tmp_path, caplog):
     invitation = invitation_to(subgroups=["ward"], holdout=0.4)
     async with swarm(tmp_path, invitation) as (site, north, south):
@@ -176,6 +177,7 @@ async def test_sites_are_warned_if_none_of_them_shares_statistics(tmp_path, capl
         await until(lambda: "the columns are not scaled" in caplog.text)
 
 
+@pytest.mark.extended
 async def test_a_private_site_sends_noised_histograms_and_no_score_or_count(tmp_path):
     invitation = invitation_to(epsilon=2, columns=RANGES, minutes=0.5)
     own = {"privacy": {"epsilon": 1, "directory": str(tmp_path / "budget")}}
@@ -197,6 +199,7 @@ async def test_a_private_site_sends_noised_histograms_and_no_score_or_count(tmp_
     assert leaked(*sent.values(), *served) == []
 
 
+@pytest.mark.extended
 async def test_a_site_with_texts_sends_their_mean_embedding_but_no_text(tmp_path):
     invitation = invitation_to(columns=[*COLUMNS, NOTE])
     async with swarm(tmp_path, invitation) as (site, north, south):

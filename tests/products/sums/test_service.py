@@ -79,6 +79,7 @@ class Swarm:
         assert not self.world.deaths
 
 
+@pytest.mark.ci_cases("1111111111111111")
 @pytest.mark.slow
 @pytest.mark.parametrize("host_model", [NO_MODEL, "1" * 16])
 def test_sites_behind_nats_have_their_result_in_seconds_whatever_model_the_host_keeps(host_model):
@@ -131,7 +132,7 @@ def crashing(sites, seed):
     assert sum(host.starts - 1 for host in swarm.world.hosts) >= 5
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_crashes_and_loss_change_no_bit_of_the_result():
     crashing(4, seed=1)
 
@@ -141,7 +142,7 @@ def test_32_sites_with_crashes_and_loss_get_the_result_in_memory_bit_for_bit():
     crashing(32, seed=0)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sites_that_are_never_on_together_get_there_although_all_documents_expire_once():
     swarm = Swarm(3)
 
@@ -228,7 +229,7 @@ def test_a_call_that_is_repeated_with_other_values_ends_its_sum_and_the_next_one
     calling(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_site_that_answers_last_may_stop_as_soon_as_it_has_the_total():
     async def script(swarm):
         async def program(site):

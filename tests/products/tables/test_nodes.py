@@ -110,7 +110,7 @@ def test_a_forgotten_spec_does_not_publish_the_columns_that_it_left_out(tmp_path
         assert ("cost" in summary.features) == is_published
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_site_that_becomes_private_holds_nothing_from_before_that_it_could_send(tmp_path):
     table = write(tmp_path / "a.csv", patients(300))
     output("spec", table, "--label", "state", "--ignore", "cost", "--out", tmp_path / "spec.toml")
@@ -201,7 +201,7 @@ def test_predict_says_how_it_read_and_reads_as_its_site_did(tmp_path):
     assert p2pfl.load(tmp_path / "a").read(new)[0].features["ward"].levels == ("EU", "NA")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_keeps_its_split_and_publishes_no_value_of_a_group(tmp_path, caplog):
     rows = [row | {"family": f"kin{at // 20}"} for at, row in enumerate(patients(400))]
     table = write(tmp_path / "a.csv", rows)
@@ -217,7 +217,7 @@ def test_a_run_keeps_its_split_and_publishes_no_value_of_a_group(tmp_path, caplo
     assert not any(b"kin1" in one for one in documents)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_of_release_0_3_goes_on_with_its_split_and_its_kinds_and_warns(tmp_path, caplog):
     rows = [
         row | {"patient_id": at // 3, "zip": f"0{at % 4}"} for at, row in enumerate(patients(300))

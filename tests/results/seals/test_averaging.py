@@ -144,7 +144,7 @@ def test_an_estimate_that_never_arrives_is_given_up(monkeypatch):
     assert any("averaging the sites' models; fetching the model" in text for text in trio.texts)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nobody_gives_up_while_an_estimate_crawls_to_the_relay(monkeypatch):
     trio = Trio(behind_nat=[0, 1, 2], has_relay=True, hidden=3000, wait_minutes=0.5)
 

@@ -19,7 +19,7 @@ def names(sites):
     return sorted(site.name for site in sites)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sites_behind_nats_wait_for_the_last_and_end_at_a_plateau(tmp_path):
     run = Run(tmp_path, members=3)
     east, north, west = run.add_sites(behind_nat=True)
@@ -47,7 +47,7 @@ def test_sites_behind_nats_wait_for_the_last_and_end_at_a_plateau(tmp_path):
     assert f"model {seal.model_id}" in run.reason(west)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_finish_ends_a_run_without_members_and_never_the_next(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -71,7 +71,7 @@ def test_finish_ends_a_run_without_members_and_never_the_next(tmp_path):
     run.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_run_ends_with_a_model_that_an_absent_site_has_signed_and_it_gets_that_later(tmp_path):
     run = Run(tmp_path, SLOW_STEP_S, members=3, wait_minutes=0.25)
     east, north, west = run.add_sites()
@@ -93,7 +93,7 @@ def test_the_run_ends_with_a_model_that_an_absent_site_has_signed_and_it_gets_th
     run.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_first_stop_condition_ends_the_run_for_all_even_one_that_forgot_members(tmp_path):
     run = Run(tmp_path)
     east = run.site("east", members=3, minutes=0.1)
@@ -108,7 +108,7 @@ def test_the_first_stop_condition_ends_the_run_for_all_even_one_that_forgot_memb
     assert (candidate.members, len(candidate.sites)) == (3, 2)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sites_that_stop_one_after_another_without_members_have_one_result(tmp_path):
     run = Run(tmp_path, SLOW_STEP_S)
     sites = [run.site(name, at, minutes=0.1 + at / 15) for at, name in enumerate("abc")]
@@ -157,7 +157,7 @@ def test_behind_a_host_that_does_not_seal_sites_say_so(tmp_path):
     run.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_site_with_a_full_disk_states_no_result_and_ends_once_it_has_room(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -177,6 +177,7 @@ def test_a_site_with_a_full_disk_states_no_result_and_ends_once_it_has_room(tmp_
     assert "disk" not in run.reason(north)
 
 
+@pytest.mark.ci_cases("None-1")
 @pytest.mark.slow
 @pytest.mark.parametrize(("members", "place"), [(2, 0), extended_case(2, 1), (None, 1)])
 def test_a_site_whose_disk_stays_full_ends_by_naming_it(tmp_path, members, place):
@@ -204,7 +205,7 @@ def test_a_site_whose_disk_stays_full_ends_by_naming_it(tmp_path, members, place
 
 
 @pytest.mark.parametrize("trained_on", [extended_case(1), 10**6])
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_restored_model_replaces_the_others_whatever_their_age(tmp_path, trained_on):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -246,7 +247,7 @@ def test_a_result_stays_while_the_next_run_has_none(tmp_path):
     run.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_site_that_asked_for_the_end_and_was_stopped_does_not_end_alone(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)
@@ -267,7 +268,7 @@ def test_a_site_that_asked_for_the_end_and_was_stopped_does_not_end_alone(tmp_pa
     run.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_site_that_is_restarted_without_sealing_holds_nobody_up(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2)

@@ -15,6 +15,7 @@ from tests.tiers import extended_case
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.extended
 def test_a_late_site_with_its_old_command_joins_the_next_run_and_trains_its_result(tmp_path):
     run = Run(tmp_path, members=3)
     east, north, west = sites = [
@@ -78,6 +79,7 @@ def test_private_sites_spend_nothing_on_a_double_and_begin_no_run_once_spent(tmp
     run.play(script)
 
 
+@pytest.mark.ci_cases("hours0-seconds0")
 @pytest.mark.parametrize(
     ("hours", "seconds"), [((0, 1 / 120), (20, 50)), ((9, 1 / 120), (20, 50)), ((0, 0), (0, 15))]
 )
@@ -112,6 +114,7 @@ def test_a_run_number_begins_only_the_next_run_of_a_study(tmp_path, caplog):
     run.play(script)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_next_run", [extended_case(False), True])
 def test_a_date_in_the_future_does_not_outlast_the_wrong_clock(tmp_path, is_next_run):
     run = Run(tmp_path, SLOW_STEP_S, members=2)

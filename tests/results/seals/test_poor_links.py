@@ -113,6 +113,7 @@ def test_a_run_ends_though_large_parts_hardly_ever_arrive(is_offered, monkeypatc
     assert any("loses packets" in text for text in pair.texts[caller.name])
 
 
+@pytest.mark.extended
 def test_a_copy_that_outlasts_the_wait_for_a_silent_site_still_completes_the_run(monkeypatch):
     pair, sizes = Pair(wait_minutes=0.5), []
 

@@ -53,7 +53,7 @@ def all_that_leaves(folder, rows, options):
         return run.play(script), sent
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.each_choice
 @pytest.mark.parametrize("row", [0, 3])
 @pytest.mark.parametrize(
@@ -91,7 +91,7 @@ def test_with_privacy_a_receipt_is_only_a_signature_and_the_spent_budget_ends_th
     assert 2.5 < second <= first == 3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_in_robust_mode_only_a_majority_ends_the_run(tmp_path, spec):
     run = Run(tmp_path, spec=spec, fault_model="byzantine")
     east, north, west = run.add_sites()
@@ -108,7 +108,7 @@ def test_in_robust_mode_only_a_majority_ends_the_run(tmp_path, spec):
     run.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_in_robust_mode_a_model_far_from_its_own_is_not_signed(tmp_path, spec):
     run = Run(tmp_path, spec=spec, fault_model="byzantine")
     sites = run.add_sites(2)

@@ -42,6 +42,7 @@ def has_stopped(node):
     return member and member.has_stopped
 
 
+@pytest.mark.ci_cases("before it signs")
 @pytest.mark.parametrize(
     ("names", "when"),
     [("ab", is_past(10)), ("ab", is_past(85)), ("ab", has_stopped)],
@@ -53,6 +54,7 @@ def test_a_run_by_epochs(loops, names, when):
     assert have_one_result(*scripts)
 
 
+@pytest.mark.extended
 def test_a_device_that_stays_silent_is_awaited_for_a_while_only(loops, caplog):
     a, b = (Script(name, wait_for=2) for name in "ab")
     loops.world.loop.call_at(0.5, lambda: loops.world.kill(loops.host("b"), silently=True))
@@ -61,6 +63,7 @@ def test_a_device_that_stays_silent_is_awaited_for_a_while_only(loops, caplog):
     assert "pausing for b" in caplog.text
 
 
+@pytest.mark.extended
 def test_a_run_that_is_stopped_early_at_a_barrier(loops):
     scripts = [Meeter(name, 2, count=20, inside=lambda _, at: at == 4) for name in "ab"]
     play(loops, *scripts, meanwhile=stalls(loops.host("b"), is_past(8)))
@@ -68,6 +71,7 @@ def test_a_run_that_is_stopped_early_at_a_barrier(loops):
     assert scripts[0].means == scripts[1].means
 
 
+@pytest.mark.extended
 def test_a_gossiping_run_whose_end_falls_into_the_stall(tmp_path):
     run = Run(tmp_path, 0.05, members=2)
     east, north = run.add_sites(2)

@@ -134,7 +134,7 @@ def test_a_task_applies_both_remedies_for_different_data(caplog):
     assert disk.choose().saved.provenance.sealed.seal.mean_score("accuracy") > 0.7
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_task_corrects_batchnorm_by_default():
     nn = pytest.importorskip("torch.nn", reason="torch is not installed")
     shifts = {}

@@ -33,7 +33,7 @@ def test_a_finished_site_keeps_its_result_on_a_later_day_and_names_its_new_rows(
     assert run.reason(east).endswith("are unused; to train on, add --next-run")
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_site_that_ends_alone_has_a_partial_result_which_ends_nobody_else(tmp_path):
     run = Run(tmp_path, members=2)
     early, late = run.site("early", minutes=0.1), run.site("late", 1)
@@ -99,7 +99,7 @@ def test_a_site_that_misses_the_end_ends_partially_and_gets_the_result_from_a_fi
     run.play(script)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_replacement_that_signs_at_the_end_is_not_credited(tmp_path):
     run = Run(tmp_path, members=2, wait_minutes=0.3)
     main, old, new = run.site("main"), run.site("old", 1), run.site("new", 2, rows=patients(20, 2))
@@ -119,7 +119,7 @@ def test_a_replacement_that_signs_at_the_end_is_not_credited(tmp_path):
     assert since["main"] == since["old"] < since["new"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_node_with_another_label_is_not_awaited_and_its_finish_ends_nothing_here(tmp_path):
     run = Run(tmp_path)
     east, north = run.add_sites(2, members=2)
@@ -139,7 +139,7 @@ def test_a_node_with_another_label_is_not_awaited_and_its_finish_ends_nothing_he
     assert names(seal.candidate.named) == ["east", "north"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "label", [pytest.param({}, marks=pytest.mark.extended), {"label": "cost", "ignore": "state"}]
 )
@@ -191,7 +191,7 @@ def test_each_run_keeps_its_name_and_the_last_one_stands_until_the_next_has_ende
     assert [results[f"run-{number}"].id for number in (1, 2, 3)] == ids
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_best_model_outlives_a_new_spec(tmp_path):
     run = Run(tmp_path, train={"cycle_min_s": 0.25, "evaluate_every_s": 0.5, "steps_max": 100})
     other = {"ill": "well", "well": "ill"}
@@ -232,7 +232,7 @@ def test_finish_is_partial_if_a_site_has_left_before_the_first_seal(tmp_path):
     assert run.play(script).shortfall == "north did not sign it"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_study_that_was_given_up_has_no_part_in_the_next_through_its_host(tmp_path):
     run = Run(tmp_path, SLOW_STEP_S)
     east, north = run.add_sites(2, behind_nat=True, members=2)
@@ -254,7 +254,7 @@ def test_a_study_that_was_given_up_has_no_part_in_the_next_through_its_host(tmp_
     assert names(seal.candidate.named) == ["next"]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_site_that_runs_alone_days_later_keeps_the_model_of_both_even_without_a_seal(tmp_path):
     run = Run(tmp_path, seal=False)
     east, north = run.add_sites(2)
@@ -275,7 +275,7 @@ def test_a_site_that_runs_alone_days_later_keeps_the_model_of_both_even_without_
     assert north.disk.node in result.contributors
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_cycles_of_an_early_site_count_from_when_all_have_met(tmp_path):
     run = Run(tmp_path, members=2, cycles=12)
     early, late = run.site("early"), run.site("late", 1)

@@ -57,7 +57,7 @@ def test_on_off_keeps_the_stated_share_away(offline: float, state: str) -> None:
     assert away / 400_000 == pytest.approx(offline, abs=0.015)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_on_off_times_are_exponential_and_begin_with_everybody_there() -> None:
     found = absences(scenario(500, mode="on-off", offline=0.3, session_s=20.0), 2000.0)
     firsts = np.array([of_node[0][0] for of_node in found])

@@ -33,6 +33,7 @@ def steps_between(nodes, since, until):
     return np.bincount(ends[:, 1].astype(int), ends[:, 2], len(nodes.trace.names))
 
 
+@pytest.mark.ci_cases("1-0.4-cues")
 @pytest.mark.slow
 @pytest.mark.parametrize("work", [QUADRATIC, "digits-numpy", loop], ids=["plain", "cues", "loop"])
 @pytest.mark.parametrize(("every_s", "step_s"), [(0.1, 0.02), (2, 0.02), (1, 0.4)])
@@ -64,6 +65,7 @@ def test_bursts_stall_a_node_for_the_rest_of_their_period_and_a_steady_share_doe
     assert 2.25 <= stalls[3] < 2.8
 
 
+@pytest.mark.ci_cases
 @pytest.mark.parametrize("work", [QUADRATIC, pytest.param(loop, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("how", ["kill", "stop"])
 def test_a_device_stays_starved_when_its_node_ends_in_a_stall_and_starts_again(work, how):

@@ -90,7 +90,7 @@ def test_nodes_are_written_as_parquet_and_read_back_the_same(
         np.testing.assert_array_equal(back, values.ravel())
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @needs_pyarrow
 def test_a_thousand_nodes_and_samples_take_little_room(tmp_path: Path) -> None:
     trace = made(1000, 1000)

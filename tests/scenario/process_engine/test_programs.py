@@ -46,6 +46,7 @@ def test_programs_learn_together_after_a_kill_and_are_scored_by_their_last_repor
     assert not (tmp_path / "real").exists()
 
 
+@pytest.mark.extended
 def test_a_program_keeps_the_scenarios_pace_alone_too(tmp_path):
     trace = run(scenario_file(tmp_path), tmp_path, "nodes=1", "measure.alone=true")
     assert min(trace.ended_s["n1"], trace.scores_alone["n1"]["seconds"]) >= 20 * 0.05
@@ -61,6 +62,7 @@ def test_programs_with_different_models_fail_and_their_warning_is_logged_once(tm
     assert sum("does not mix with us" in line for line in caplog.messages) == 1
 
 
+@pytest.mark.ci_cases("program=own.py:absent-ConfigError-own.py has no function absent$")
 @pytest.mark.parametrize(
     ("change", "error", "text"),
     [

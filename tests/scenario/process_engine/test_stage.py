@@ -251,7 +251,7 @@ async def test_a_run_begins_when_each_has_trained_and_found_all_others(
             await stage.begin([0], lambda text: None)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_nothing_outlives_a_parent_that_is_killed(tmp_path: Path) -> None:
     code = f"""
 import sys, time

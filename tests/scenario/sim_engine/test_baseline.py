@@ -135,7 +135,7 @@ def churned(samples):
     ).run(seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_no_figure_of_a_baseline_depends_on_the_samples():
     few, many = churned(3), churned(70)
     for name in ("fedavg_accuracy", "fedavg_loss", "pooled_accuracy", "pooled_loss"):

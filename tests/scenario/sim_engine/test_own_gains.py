@@ -26,6 +26,7 @@ def trace_of(**names):
     return Scenario(nodes=2, task=task, measure={"alone": True}, **keys).run().trace
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("names", [{}, {"epochs": 5}])
 def test_nodes_with_rules_of_their_own_lose_in_the_swarm(names):
     trace = trace_of(test_owners=OWNERS[600:], **names)

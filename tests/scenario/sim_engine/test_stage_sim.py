@@ -70,7 +70,7 @@ def test_a_run_in_cycles_ends_when_the_mean_node_has_done_them_or_nobody_trains(
     assert "of 12 cycles" in dead.notes[0]
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_reporting_progress_changes_nothing() -> None:
     updates: list[Progress] = []
     spec = scenario(faults={"events": [{"at": 1.0, "until": 2.0, "pause": ["n2"]}]})
@@ -87,7 +87,7 @@ def test_reporting_progress_changes_nothing() -> None:
     assert simulate(spec).event_hash == watched.event_hash == simulate(seldom).event_hash
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_run_can_be_replayed_and_another_one_diverges(tmp_path: Path) -> None:
     path = tmp_path / LOG
     trace = simulate(scenario(), events=path)
@@ -100,7 +100,7 @@ def test_a_run_can_be_replayed_and_another_one_diverges(tmp_path: Path) -> None:
         simulate(spec, recorded=read(path))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_simulation_inside_a_running_event_loop_gives_the_same_result() -> None:
     async def inside() -> str | None:
         return play(scenario()).event_hash
@@ -123,7 +123,7 @@ def test_a_lone_node_trains_alone() -> None:
 # --- samples ------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_first_sample_measures_the_initial_weights() -> None:
     trace = simulate(scenario(**AVERAGING))
     initial = Learners(scenario(**AVERAGING)).initial
@@ -135,7 +135,7 @@ def test_the_first_sample_measures_the_initial_weights() -> None:
     assert not trace.cycles[0].any()
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_flows_under_way_and_lost_replies_are_accounted_for(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -149,7 +149,7 @@ def test_flows_under_way_and_lost_replies_are_accounted_for(
     assert simulate(lossy).drift.max() > 0.1
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_drift_counts_down_nodes_by_checkpoint_and_absent_ones_by_initial_weights() -> None:
     churn = {"absent": 1, "events": [{"at": 5.0, "stop": ["n1"]}]}
     trace = simulate(scenario(**AVERAGING, churn=churn))
@@ -168,7 +168,7 @@ def test_consensus_distance_counts_only_running_nodes() -> None:
     assert np.isnan(nobody.distance[1:]).all(), "one alone is no swarm"
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sampling_changes_nothing_and_takes_no_time() -> None:
     spec = scenario(**AVERAGING, network={"latency_sigma": 0.5})
     log = EventLog()

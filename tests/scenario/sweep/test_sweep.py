@@ -275,6 +275,7 @@ def test_tables_have_a_line_for_every_cell_and_every_run_that_was_tried(file: Pa
 # --- the picture --------------------------------------------------------------------------------
 
 
+@pytest.mark.ci_cases("over2")
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "over",

@@ -230,14 +230,14 @@ def mean_drift(*, resolving: bool, seed: int = 1) -> tuple[float, float]:
     return float(np.linalg.norm(world.drift()) / n), len(world.added)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_mean_stays_under_30_percent_loss_and_churn_as_in_section_7_invariant_4():
     drift, exchanges = mean_drift(resolving=True)
     assert exchanges > 500
     assert drift < 1e-3
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_without_outcome_queries_loss_and_churn_move_the_mean():
     drift, _ = mean_drift(resolving=False)
     assert drift > 0.01

@@ -378,6 +378,7 @@ def spread_after(
     return before, after
 
 
+@pytest.mark.ci_cases("3")
 @pytest.mark.slow
 @pytest.mark.parametrize("delay", [0, 1, 3])
 def test_two_outstanding_exchanges_contract_at_any_delay_even_in_step(delay):
@@ -385,7 +386,7 @@ def test_two_outstanding_exchanges_contract_at_any_delay_even_in_step(delay):
     assert after < before / 100
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_sixteen_outstanding_exchanges_diverge_without_the_mixing_budget():
     before, after = spread_after(30, Unbounded, max_in_flight=16)
     assert after > 1000 * before

@@ -129,6 +129,7 @@ def disturbed(layout, seed, masses, moves):
     return world
 
 
+@pytest.mark.ci_cases("1-masses0")
 @pytest.mark.parametrize("masses", [(), MASSES])
 @pytest.mark.parametrize("seed", seeds(quick=1, slow=3))
 def test_the_weighted_sum_is_kept_through_faults_and_restarts(seed, masses):
@@ -137,7 +138,7 @@ def test_the_weighted_sum_is_kept_through_faults_and_restarts(seed, masses):
     assert_exactly_once(world)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_weighted_sum_is_kept_when_flows_of_several_chunks_interleave_and_abort():
     world = disturbed(CHUNKED, 0, MASSES, 150)
     assert len(world.added) > 5

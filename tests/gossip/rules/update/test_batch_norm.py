@@ -141,7 +141,7 @@ def test_no_offset_gives_a_correction_that_is_not_finite(own, offset):
     assert 0 < found[1] <= 4
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(("train", "deviation"), [({}, 5), ({"freeze_batchnorm": True}, 3)])
 def test_a_task_serves_the_statistics_of_all_even_of_a_column_that_is_constant_at_each_site(
     train, deviation
@@ -159,6 +159,7 @@ def test_a_task_serves_the_statistics_of_all_even_of_a_column_that_is_constant_a
         assert served["0.running_var"][1] == pytest.approx(1, rel=0.15)
 
 
+@pytest.mark.ci_cases("int8")
 @pytest.mark.slow
 @pytest.mark.parametrize("codec", ["near", "int8"])
 def test_the_codecs_error_in_large_statistics_does_not_shift_the_next_layer(codec):

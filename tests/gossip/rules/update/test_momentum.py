@@ -68,7 +68,7 @@ def local_steps(x: np.ndarray, steps: int, drift: np.ndarray | None) -> np.ndarr
     return z - x
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(
     st.floats(0.05, 0.95),
     st.lists(st.tuples(st.integers(1, 8), st.booleans()), min_size=1, max_size=UNMIXED_CYCLES - 1),

@@ -67,7 +67,7 @@ def test_equally_good_models_are_told_apart_in_about_one_case_of_twenty(classes)
     assert 0.015 < np.isin(verdicts, ["better", "worse"]).mean() < 0.08
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_twenty_looks_during_training_seldom_tell_equally_good_models_apart():
     rng = np.random.default_rng(3)
     truth = np.arange(200) % 2

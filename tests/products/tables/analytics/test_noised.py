@@ -57,7 +57,7 @@ def test_a_release_is_charged_and_close_to_the_truth_on_many_rows(label):
     assert 240 < one.budget.steps_left < 270
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_counts_have_noise_of_about_the_stated_size():
     one = private(patients(200))
     releases = []

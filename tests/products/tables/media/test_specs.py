@@ -148,7 +148,7 @@ def test_a_private_site_says_when_its_rows_are_too_few(tmp_path, caplog, epsilon
     assert re.findall("rows (.*) too few to gain anything", caplog.text) == told
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_late_class_is_learnt_and_stays_in_the_result_when_its_site_leaves(tmp_path):
     sites = Sites(tmp_path, members=3, wait_minutes=0.5, **TEAM)
     east, west, late = (

@@ -105,7 +105,7 @@ def best_factor(new, weights):
     return min(np.geomspace(0.5, 5, 25), key=loss)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "options",
     [extended_case({}), extended_case({"rare": True}), {"classes": 4, "rare": True}],

@@ -35,7 +35,7 @@ def reread(one, path, rows):
     assert any(one.reload() for _ in range(3))
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @given(st.lists(st.integers(0, 30), min_size=CELL_ROWS, max_size=200), st.lists(st.integers(0, 30)))
 def test_groups_by_value_ascend_and_are_large_enough_wherever_the_borders_lie(values, borders):
     values = np.array(values, float)
@@ -173,7 +173,7 @@ def test_the_analysts_model_is_trained_once_for_the_comparison(monkeypatch):
     assert (found._alone, alone.steps) == (alone, 250)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_model_alone_follows_the_node_at_a_fifth_until_its_rows_are_learnt(monkeypatch):
     one = learner(site(patients(400)))
     found = with_analyst(one, monkeypatch, steps=500)

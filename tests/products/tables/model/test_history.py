@@ -138,7 +138,7 @@ def test_a_file_that_grows_and_later_loses_rows_raises_no_doubt(node):
     assert node.site.history.unsure_share == 0
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("how", [Starts.start, Starts.change])
 def test_no_two_sets_of_scored_rows_differ_by_only_a_few(node, how):
     first = node.start(ROWS[:400])

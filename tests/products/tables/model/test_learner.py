@@ -16,7 +16,7 @@ KINDS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_default_model_learns_and_a_new_spec_keeps_its_predictions(kind):
     here = KINDS[kind]()

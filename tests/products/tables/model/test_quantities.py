@@ -52,7 +52,7 @@ def test_labels_beyond_pinned_bounds_get_a_warning(caplog):
     assert "'cost' lies outside the spec's bounds, 0 to inf" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_heavy_tail_is_not_learnt_by_heart():
     rng = np.random.default_rng(0)
     x = rng.normal(size=(8, 4000)).round(2)

@@ -108,7 +108,7 @@ def test_another_archive_is_called_what_it_is(tmp_path, names, words):
         read_table(write_parts(tmp_path / "a.xlsx", dict.fromkeys(names, "")), OPTIONS)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_reading_imports_neither_pandas_nor_torch(tmp_path):
     (tmp_path / "large.csv").write_text("a,b,ill\n" + "1.5,x,0\n?,y,1\n2,y,\n" * 150_000)
     program = (

@@ -27,7 +27,7 @@ def estimates(truth, predictions, classes):
     return {key: one.estimate for key, one in first.items()} | differences
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize("draw", [classified, measured])
 def test_about_95_of_100_intervals_hold_the_true_figure(draw):
     rng = np.random.default_rng(0)

@@ -42,6 +42,7 @@ def without(rows, name):
     return [{key: value for key, value in row.items() if key != name} for row in rows]
 
 
+@pytest.mark.ci_cases("2")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_late_joiners_partitions_and_absences_end_in_one_spec_with_all_classes_and_levels(seed):

@@ -41,7 +41,7 @@ def test_merged_summaries_give_the_exact_mean_and_deviation_and_close_quantiles(
     assert ranks == pytest.approx(shares, abs=0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_a_wide_table_is_summarized_in_fewer_groups():
     values = np.random.default_rng(0).normal(size=1000)
     columns = summarize_columns([Numbers(f"x{at}", values) for at in range(512)])

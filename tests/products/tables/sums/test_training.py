@@ -116,7 +116,7 @@ def test_private_training_learns_and_its_interval_holds_the_true_score(label):
         assert low < truth.accuracy < high
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_the_interval_of_a_private_score_has_the_noise_of_all_sites():
     targets = np.arange(2000) % 2
     predicted = np.eye(2)[targets ^ (np.arange(2000) % 5 == 0)]

@@ -90,6 +90,7 @@ async def check_rest(sites, *hosts):
     assert [host.starts for host in hosts] == starts
 
 
+@pytest.mark.ci_cases("True")
 @pytest.mark.slow
 @pytest.mark.parametrize("has_relay", [False, True])
 def test_a_site_that_has_missed_the_denial_does_not_put_the_statistics_back(tmp_path, has_relay):

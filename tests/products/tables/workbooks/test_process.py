@@ -46,7 +46,7 @@ def test_a_long_text_that_many_cells_share_gets_a_sentence(tmp_path, monkeypatch
         read_table(path, OPTIONS)
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_without_a_limit_of_the_system_a_thread_ends_the_helper():
     program = (
         "import threading; from p2pfl.support import memory_limit as m; m.watch_memory(2**24);"
