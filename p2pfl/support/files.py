@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from io import BufferedReader
 from pathlib import Path
 from typing import BinaryIO
 
@@ -26,7 +27,7 @@ def no_permission(path: Path | str) -> str:
     return f"{path} {NO_PERMISSION}"
 
 
-def open_nonblocking(path: Path) -> BinaryIO:
+def open_nonblocking(path: Path) -> BufferedReader:
     """Open a file for binary reading; a named pipe without a writer reads as empty.
 
     Raises:
