@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pfl.gossip.rules.update.rule import UpdateRule
 from tests.loop.programs import Loops, join, meet, virtually
 from tests.loop.test_results import PLAIN
 
@@ -323,6 +324,30 @@ def test_flows_and_momentum_leave_the_frozen_part_of_a_merged_adapter_alone(loop
     for adapter in adapters:
         assert adapter.change.abs().max() < 0.5
         assert torch.allclose(adapter.base, torch.eye(4), atol=1e-4)
+
+
+def test_an_update_states_only_the_push_of_its_own_cycle(loops, monkeypatch):
+    updates, on_update = [], UpdateRule.on_update
+
+    def record(rule, steps, rate, pushed, *more):
+        updates.append((pushed, steps * rate))
+        on_update(rule, steps, rate, pushed, *more)
+
+    def program():
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 0.01)
+        with join(model, optimizer) as swarm:
+            meet(swarm)
+            for _ in range(40):
+                optimizer.zero_grad()
+                model(X).mean().backward()
+                optimizer.step()
+                swarm.step()
+
+    monkeypatch.setattr(UpdateRule, "on_update", record)
+    loops.together(a=program, b=program)
+    assert sum(pushed > 0 for pushed, _ in updates) > 10
+    assert all(pushed <= 2 * rates for pushed, rates in updates)
 
 
 @pytest.mark.parametrize("key", [{"steps_max": 1}, {"cycle_target_s": 0.01}])
