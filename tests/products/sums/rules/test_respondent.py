@@ -23,6 +23,7 @@ from p2pfl.products.sums.rules.wording import standing
 from tests.products.sums import in_memory
 from tests.products.sums.rules.sites import MEAN, NAMES, Sites, plan_of, spread
 from tests.products.sums.simulated import QuestionFiles
+from tests.sim.backups import backup_of
 
 NOISED = Question("noised")
 
@@ -242,7 +243,7 @@ def test_rows_that_another_roster_has_summed_since_the_approval_are_not_answered
 def test_a_backup_of_a_question_that_the_others_have_finished_ends_it():
     sites = Sites(approving=["south", "east"])
     sites.ask()
-    backup = sites.disks["south"].copy()
+    backup = backup_of(sites.disks["south"])
     sites["west"].approve(1, 0)
     sites.settle()
     sites.disks["south"] = backup
