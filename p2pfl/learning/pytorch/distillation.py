@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
 from p2pfl.learning.pytorch.loss import Result
+from p2pfl.learning.pytorch.swapping import swapped
 from p2pfl.ports import Teacher
 
 
@@ -42,7 +43,7 @@ class Distillation:
             result = forward()
             odds = calm_odds = self._odds_of(result)
             if dropouts := [one for one in self._dropouts if one.training and one.p]:
-                with _switched_off(dropouts):
+                with swapped((one, "training", False) for one in dropouts):
                     calm_odds = self._odds_of(forward())
         of_row = calm_odds.sum(1)
         has_label = result.targets[:, None] == torch.arange(odds.shape[1], device=odds.device)
@@ -56,32 +57,10 @@ class Distillation:
         classes = torch.from_numpy(self.teacher.classes).to(odds.device)
         return (odds * classes).scatter(1, _labels(result), 0)
 
-    @contextmanager
-    def _as_teacher(self) -> Iterator[None]:
-        parameters = [(one, one.data) for one, _ in self._parameters]
-        buffers = [(layer, name, getattr(layer, name)) for layer, name, _ in self._buffers]
-        try:
-            for one, values in self._parameters:
-                one.data = values
-            for layer, name, values in self._buffers:
-                setattr(layer, name, values.clone())  # a pass in training mode may change it
-            yield
-        finally:
-            for one, values in parameters:
-                one.data = values
-            for layer, name, values in buffers:
-                setattr(layer, name, values)
-
-
-@contextmanager
-def _switched_off(dropouts: list[_DropoutNd]) -> Iterator[None]:
-    try:
-        for one in dropouts:
-            one.training = False
-        yield
-    finally:
-        for one in dropouts:
-            one.training = True
+    def _as_teacher(self) -> AbstractContextManager[None]:
+        parameters = [(one, "data", values) for one, values in self._parameters]
+        buffers = [(layer, name, values.clone()) for layer, name, values in self._buffers]
+        return swapped([*parameters, *buffers])
 
 
 def _labels(result: Result) -> Tensor:

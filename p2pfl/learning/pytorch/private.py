@@ -10,8 +10,7 @@ from __future__ import annotations
 
 import logging
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
@@ -28,6 +27,7 @@ from p2pfl.learning.private.private import Mechanism, Sum
 from p2pfl.learning.pytorch.clipping import ClippedTotal
 from p2pfl.learning.pytorch.device import Device, seeded
 from p2pfl.learning.pytorch.loss import Forward
+from p2pfl.learning.pytorch.swapping import swapped
 from p2pfl.learning.seeding import changing_states
 from p2pfl.learning.task_type import Task
 from p2pfl.learning.user_code import user_errors
@@ -54,22 +54,15 @@ def check_layers(module: nn.Module) -> None:
             raise TaskError(f"layer '{name}' has max_norm, which reveals the rows that records use")
 
 
-@contextmanager
-def _differentiable_rnns(module: nn.Module) -> Iterator[None]:
+def _differentiable_rnns(module: nn.Module) -> AbstractContextManager[None]:
     """Run recurrent layers that are in eval mode as in training, without their dropout.
 
     That computes the same. But cuDNN has no backward pass in eval mode, so every record would fail
     and count as zero, and the budget would be spent on noise alone.
     """
-    layers = (one for one in module.modules() if isinstance(one, nn.RNNBase))
-    dropouts = {one: one.dropout for one in layers if not one.training}
-    try:
-        for layer in dropouts:
-            layer.training, layer.dropout = True, 0.0
-        yield
-    finally:
-        for layer, dropout in dropouts.items():
-            layer.training, layer.dropout = False, dropout
+    layers = [one for one in module.modules() if isinstance(one, nn.RNNBase) and not one.training]
+    changes = {"training": True, "dropout": 0.0}
+    return swapped((layer, name, value) for layer in layers for name, value in changes.items())
 
 
 class _Loss(nn.Module):
