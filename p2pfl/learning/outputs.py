@@ -90,8 +90,11 @@ def outputs_setting(inputs: str, outputs: Any, layers: str = "") -> Setting:
 def attempt[T](run: Callable[..., T], *arguments: Any) -> T | None:
     """Run the user's model; None if it cannot compute on what was generated."""
     try:
-        with user_errors("the model"), warnings.catch_warnings(), np.errstate(all="ignore"):
-            warnings.simplefilter("ignore")
+        with (
+            user_errors("the model"),
+            warnings.catch_warnings(action="ignore"),
+            np.errstate(all="ignore"),
+        ):
             return run(*arguments)
     except P2pflError as error:
         log.debug("generated inputs do not suit %s", error)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -46,7 +46,8 @@ class Evaluator:
     ) -> None:
         self._task, self._module, self._device, self._forward = task, module, device, forward
         self._set_training_mode = set_training_mode
-        self._has_warned = self._probes_model = False
+        self._warn_once = cache(log.warning)
+        self._probes_model = False
         self._may_be_one_hot = True
         self._probe: LossProbe | None = None
         if task.step or task.loss:
@@ -62,7 +63,11 @@ class Evaluator:
                 for piece in self._device.in_pieces(batch, partial(self._measure, "test_data()")):
                     scores.add(*piece)
                     if task.metrics and (piece[2] is None or piece[3] is None):
-                        self._warn_of_unused_metrics()
+                        self._warn_once(
+                            "metrics() is not called: it needs a batch with one tensor of targets, "
+                            "and a model that takes its inputs and returns a tensor, or a dict "
+                            "with 'logits'"
+                        )
         if self._probe is not probe or scores.has_mixed_targets:  # earlier batches were misread
             self._may_be_one_hot &= not scores.has_mixed_targets
             return self.evaluate(batches)
@@ -165,14 +170,6 @@ class Evaluator:
     def _has_inner_loss(self, result: Result) -> bool:
         inner = field_of(result.given, "loss")
         return inner is not None if self._task.step else inner is result.loss
-
-    def _warn_of_unused_metrics(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "metrics() is not called: it needs a batch with one tensor of targets, and a model "
-                "that takes its inputs and returns a tensor, or a dict with 'logits'"
-            )
 
     @contextmanager
     def _evaluating(self) -> Iterator[None]:

@@ -11,6 +11,7 @@ import math
 import weakref
 from collections.abc import Callable
 from functools import cached_property
+from itertools import count
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -115,7 +116,7 @@ class _EachTensor(TorchFunctionMode):
     def __init__(self, on_tensor: Callable[[int, Tensor], Tensor]) -> None:
         super().__init__()
         self._on_tensor = on_tensor
-        self._number = -1
+        self._numbers = count()
 
     def __torch_function__(
         self, function: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None
@@ -123,5 +124,4 @@ class _EachTensor(TorchFunctionMode):
         found = function(*args, **(kwargs or {}))
         if type(found) is not Tensor:
             return found
-        self._number += 1
-        return self._on_tensor(self._number, found)
+        return self._on_tensor(next(self._numbers), found)

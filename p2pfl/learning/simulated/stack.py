@@ -12,6 +12,7 @@ import math
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any, cast
 
 import numpy as np
@@ -51,7 +52,7 @@ class TorchStack:
         named = dict(self._module.named_parameters())
         self._names, self._shapes = list(named), [list(p.shape) for p in named.values()]
         self._data, self._test = tensors_of(train), tensors_of(test)
-        self._programs: dict[int, Callable[..., tuple[Tensor, Tensor]]] = {}
+        self._program = cache(self._compile)
 
     def train(self, jobs: Sequence[Job]) -> None:
         """Run the jobs, which are sorted by descending number of steps."""
@@ -133,20 +134,18 @@ class TorchStack:
         named = dict(zip(self._names, weights, strict=True))
         return functional_call(module, named, (x,))  # type: ignore[no-any-return]
 
-    def _program(self, size: int) -> Callable[..., tuple[Tensor, Tensor]]:
-        """The training loop for a stack of `size` models, compiled on first use."""
-        if size not in self._programs:
-            width = self._task.batch_size
-            flat = torch.zeros(size, sum(map(math.prod, self._shapes)))
-            example = [
-                torch.zeros(size, width, dtype=torch.int64),
-                torch.full((size, width), 1 / width),
-                *self._data,
-                *self._split(flat),
-                *self._split(flat),
-            ]
-            self._programs[size] = _compile_loop(self._step, example, self._split, flat)
-        return self._programs[size]
+    def _compile(self, size: int) -> Callable[..., tuple[Tensor, Tensor]]:
+        """The training loop for a stack of `size` models."""
+        width = self._task.batch_size
+        flat = torch.zeros(size, sum(map(math.prod, self._shapes)))
+        example = [
+            torch.zeros(size, width, dtype=torch.int64),
+            torch.full((size, width), 1 / width),
+            *self._data,
+            *self._split(flat),
+            *self._split(flat),
+        ]
+        return _compile_loop(self._step, example, self._split, flat)
 
     def _program_size(self, models: int) -> int:
         """The smallest size that holds so many: `size`, or a half, a fourth of it, and so on."""
@@ -217,8 +216,8 @@ def _compile_loop(
         ended = [part.reshape(len(start), -1) for part in weights]
         return torch.cat(ended, 1), torch.stack(losses)
 
-    with warnings.catch_warnings(), suppress(RuntimeError, OSError, AttributeError):
-        warnings.simplefilter("ignore")  # deprecated, and nothing else frees Python's lock
+    # deprecated, and nothing else frees Python's lock
+    with warnings.catch_warnings(action="ignore"), suppress(RuntimeError, OSError, AttributeError):
         trace, script = jit._trace.trace, jit._script.script  # torch 2.16 has them only here
         step = trace(replay, (example,), check_trace=False)
         split = trace(eager_split, flat, check_trace=False)

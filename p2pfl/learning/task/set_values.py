@@ -26,12 +26,9 @@ _script: ContextVar[Path | None] = ContextVar("script", default=None)
 @contextmanager
 def set_by(script: Path) -> Iterator[None]:
     """Run a scenario's script, whose values hold for that scenario only."""
-    token = _script.set(script)
-    forget_scripts()
-    try:
+    with _script.set(script):
+        forget_scripts()
         yield
-    finally:
-        _script.reset(token)
 
 
 def forget_scripts() -> None:

@@ -10,6 +10,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import batched
 from pathlib import Path
 from typing import Protocol
 
@@ -185,8 +186,7 @@ class Embedder:
                 else:
                     del waiting[0]
             with self._progress(self._activity(what), len(waiting)) as progress:
-                for at in range(0, len(waiting), _BATCH_IMAGES):
-                    batch = waiting[at : at + _BATCH_IMAGES]
+                for batch in batched(waiting, _BATCH_IMAGES, strict=False):
                     self._embed_images(files, batch, rows)
                     cache.save_if_due()
                     progress.advance(len(batch))

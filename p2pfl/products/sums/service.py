@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -28,8 +28,6 @@ from p2pfl.products.sums.rules.question import Roster, Values
 from p2pfl.products.sums.rules.respondent import Respondent
 from p2pfl.products.sums.rules.wording import Waiting
 from p2pfl.support.wall_clock import TOLERANCE_S
-
-T = TypeVar("T")
 
 _POLL_S = 0.1
 _RETRY_S = 5.0
@@ -136,7 +134,7 @@ class Sums:
             self._has_stopped = True
             self._has_stepped.set()
 
-    async def submit(self, job: Callable[[Respondent, float], T]) -> T:
+    async def submit[T](self, job: Callable[[Respondent, float], T]) -> T:
         """Call a function of the respondent and the time; `overview` then shows its effect.
 
         Raises:
@@ -192,14 +190,14 @@ class Sums:
         if self._calls.get(name) is call:
             del self._calls[name]
 
-    def _enqueue(self, job: Callable[[Respondent, float], T]) -> asyncio.Future[T]:
+    def _enqueue[T](self, job: Callable[[Respondent, float], T]) -> asyncio.Future[T]:
         outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         outcome.add_done_callback(asyncio.Future.exception)  # its caller may have gone
         self._jobs.append((job, outcome))
         self._has_job.set()
         return outcome
 
-    async def _outcome(self, outcome: asyncio.Future[T]) -> T:
+    async def _outcome[T](self, outcome: asyncio.Future[T]) -> T:
         await self._until(outcome.done)
         return outcome.result()
 

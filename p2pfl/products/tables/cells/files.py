@@ -12,8 +12,9 @@ from __future__ import annotations
 import base64
 import os
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 from p2pfl.errors import ConfigError
@@ -25,7 +26,7 @@ type Locator = Callable[[str], Path | bytes]
 
 def within(folder: Path) -> Locator:
     """For a table whose files lie in this folder; a name may lack its ending."""
-    similar = _SimilarNames()
+    images_in = cache(_images_by_name)
 
     def locate(cell: str) -> Path:
         try:
@@ -35,33 +36,25 @@ def within(folder: Path) -> Locator:
                 "lies outside the table's folder; give paths within it, or name the folder of "
                 "the images with --image-folder"
             ) from None
-        return path if os.path.isfile(path) else similar.find(path)
+        return path if os.path.isfile(path) else _similar(path, images_in(path.parent))
 
     return locate
 
 
-class _SimilarNames:
-    """Finds the image that a table names without its ending, or in another letter case."""
+def _similar(path: Path, images: Mapping[str, list[Path]]) -> Path:
+    """The image that `path` names without its ending or in another letter case; else `path`.
 
-    def __init__(self) -> None:
-        self._folders: dict[Path, dict[str, list[Path]]] = {}
-
-    def find(self, path: Path) -> Path:
-        """The one image of that name; the path itself if there is none.
-
-        Raises:
-            ConfigError: there are several.
-        """
-        if path.parent not in self._folders:
-            self._folders[path.parent] = _images_by_name(path.parent)
-        found = self._folders[path.parent].get(_key(path.name), [path])
-        if len(found) > 1:
-            first, second = (one.relative_to(path.parent).as_posix() for one in sorted(found)[:2])
-            raise ConfigError(
-                f"may be {first} or {second}; write the whole name, or name the folder of the "
-                "images with --image-folder"
-            )
-        return found[0]
+    Raises:
+        ConfigError: there are several.
+    """
+    found = images.get(_key(path.name), [path])
+    if len(found) > 1:
+        first, second = (one.relative_to(path.parent).as_posix() for one in sorted(found)[:2])
+        raise ConfigError(
+            f"may be {first} or {second}; write the whole name, or name the folder of the "
+            "images with --image-folder"
+        )
+    return found[0]
 
 
 def _images_by_name(folder: Path) -> dict[str, list[Path]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import count, filterfalse
 from typing import Any, NewType
 
 import numpy as np
@@ -24,8 +25,8 @@ class Graph:
     def __init__(self, reserved: Sequence[str]) -> None:
         self.nodes: list[NodeProto] = []
         self.constants: list[TensorProto] = []
-        self._reserved = set(reserved)
-        self._count = 0
+        names = (Value(f"p2pfl/{number}") for number in count(1))
+        self._unused_names = filterfalse(set(reserved).__contains__, names)
 
     def __call__(
         self, operator: str, *inputs: Any, output: str | None = None, **attributes: Any
@@ -39,9 +40,11 @@ class Graph:
             attributes: of the operator; `name` is what a runtime's error calls it.
         """
         names = [one if isinstance(one, str) else self.constant(one) for one in inputs]
-        outputs = [output or self._new_name()]
+        outputs = [output or next(self._unused_names)]
         if operator == "StringSplit":
-            outputs.append(self._new_name())  # the numbers of pieces, which nothing here needs
+            outputs.append(
+                next(self._unused_names)
+            )  # the numbers of pieces, which nothing here needs
         domain = ML_DOMAIN if operator == "LabelEncoder" else None
         self.nodes.append(helper.make_node(operator, names, outputs, domain=domain, **attributes))
         return Value(outputs[0])
@@ -51,15 +54,10 @@ class Graph:
         array = np.asarray(value)
         if array.dtype.kind == "i":
             array = array.astype(np.int64)
-        name = self._new_name()
+        name = next(self._unused_names)
         self.constants.append(numpy_helper.from_array(array, name))
         return name
 
     def text(self, value: str | Sequence[str]) -> Value:
         """Add a constant that is a text, or a list of texts."""
         return self.constant(np.array(value, object))
-
-    def _new_name(self) -> Value:
-        self._count += 1
-        name = f"p2pfl/{self._count}"
-        return self._new_name() if name in self._reserved else Value(name)

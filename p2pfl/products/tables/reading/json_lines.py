@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from itertools import repeat
+from itertools import batched, repeat
 from typing import Any
 
 import numpy as np
@@ -53,8 +53,7 @@ def read_json_lines(file: Readable, expected: Expected, encoding: str | None = N
         new = dict.fromkeys(name for row in block for name in row if name not in columns)
         expected.check_size(rows + len(block), len(columns) + len(new))
         columns |= {name: TextColumn(repeat("", rows)) for name in new}
-        for at in range(0, len(block), _BLOCK_ROWS):
-            part = block[at : at + _BLOCK_ROWS]
+        for part in batched(block, _BLOCK_ROWS, strict=False):
             for name, column in columns.items():
                 column.append(JoinedPiece.of([row.get(name, "") for row in part]))
         rows += len(block)
