@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from io import BufferedReader
 from pathlib import Path
 from typing import BinaryIO
@@ -25,6 +27,15 @@ def user_path(given: str | os.PathLike[str]) -> Path:
 def no_permission(path: Path | str) -> str:
     """Say that a file of a node may not be read, which is no sign of damage."""
     return f"{path} {NO_PERMISSION}"
+
+
+@contextmanager
+def errors_of(what: Path | str) -> Iterator[None]:
+    """Begin the text of a `ConfigError` in the block with the file or entry that it concerns."""
+    try:
+        yield
+    except ConfigError as error:
+        raise ConfigError(f"{what}: {error}") from None
 
 
 def open_nonblocking(path: Path) -> BufferedReader:
@@ -53,7 +64,7 @@ def _without_waiting(name: str, flags: int) -> int:
     return descriptor
 
 
-def open_bounded(path: Path, limit: int = FILE_BYTES) -> BinaryIO:
+def open_bounded(path: Path, limit: int = FILE_BYTES) -> BufferedReader:
     """Open a file unless its size is above `limit` bytes; the reader must still count them.
 
     Raises:
@@ -113,7 +124,5 @@ def read_user_text(path: Path, what: str, limit: int = FILE_BYTES, *, warns: boo
     from p2pfl.support.decoding import decode_text  # most nodes read no such file
 
     data = read_user_file(path, what, limit)
-    try:
+    with errors_of(f"{what} {path}"):
         return decode_text(data, warns=warns)
-    except ConfigError as error:
-        raise ConfigError(f"{what} {path}: {error}") from None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Annotated, Any, ClassVar, Self
 
 from pydantic import (
@@ -20,6 +21,7 @@ from pydantic import (
 )
 
 from p2pfl.errors import WireError
+from p2pfl.support.files import read_bounded
 
 NUMBER_MAX = 1e100
 """Larger values count as this one, so that their squares stay finite."""
@@ -84,6 +86,14 @@ class Extended(Record):
     def _without_unused(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         unused = {name for name, value in self._defaults().items() if getattr(self, name) == value}
         return {name: value for name, value in serialize(self).items() if name not in unused}
+
+
+def read_json[M: BaseModel](kind: type[M], path: Path) -> M | None:
+    """Read a JSON file as a model; None if it is missing, unreadable or not of that kind."""
+    try:
+        return kind.model_validate_json(read_bounded(path))
+    except OSError, ValidationError:
+        return None
 
 
 def require_distinct(what: str, keys: Iterable[str]) -> None:

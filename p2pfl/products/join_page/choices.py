@@ -17,6 +17,7 @@ from p2pfl.products.join_page.kept import Joined, Kept
 from p2pfl.products.join_page.uploads import Upload
 from p2pfl.products.study import Checked, Study, check, invited
 from p2pfl.support.decoding import decode_text
+from p2pfl.support.files import errors_of
 from p2pfl.support.text import json_text
 
 
@@ -65,10 +66,8 @@ class Choices:
         self._invited, self._invitation_name, self._site = None, "", ""
         self._earlier = {}
         self._check()
-        try:
+        with errors_of(f"{name} cannot be used"):
             study, _ = self._invited = invited(decode_text(data))
-        except ConfigError as error:
-            raise ConfigError(f"{name} cannot be used: {error}") from None
         self._invitation_name = name
         self._site = self._own["name"] if self._own.get("name") in study.sites else ""
         self._check()

@@ -6,7 +6,7 @@ import io
 from pathlib import Path
 
 from p2pfl.errors import ConfigError
-from p2pfl.products.media.images.content import file_status
+from p2pfl.products.media.images.content import file_errors, file_status
 from p2pfl.support.decoding import CHUNK_BYTES, TextReader, is_binary
 from p2pfl.support.files import open_nonblocking
 
@@ -21,11 +21,8 @@ def read_text_file(path: Path, encoding: str | None = None) -> tuple[str, str | 
         ConfigError: it cannot be used; the text continues its name, as in `is empty`.
     """
     size = file_status(path).st_size
-    try:
-        with open_nonblocking(path) as file:
-            data = file.read(TEXT_BYTES_MAX)
-    except OSError as error:
-        raise ConfigError(f"cannot be read ({error.strerror})") from None
+    with file_errors(), open_nonblocking(path) as file:
+        data = file.read(TEXT_BYTES_MAX)
     # the limit may fall within a character, which has at most four bytes
     for spare in range(4 if size > TEXT_BYTES_MAX else 1):
         reader = TextReader(io.BytesIO(data[: len(data) - spare]), len(data), len(data), encoding)

@@ -11,7 +11,7 @@ from typing import Any
 from p2pfl.errors import ConfigError
 from p2pfl.lan.credentials.keys import parse_node
 from p2pfl.products.sums.rules.question import Roster
-from p2pfl.support.files import read_user_file
+from p2pfl.support.files import errors_of, read_user_file
 from p2pfl.support.text import one_line
 from p2pfl.support.toml import parse_toml
 
@@ -27,10 +27,8 @@ def read_roster(path: Path) -> Roster:
         ConfigError: it cannot be read, or is no roster.
     """
     data = read_user_file(path, "--roster", _BYTES_MAX)
-    try:
+    with errors_of(f"--roster {path}"):
         return _roster(parse_toml(data))
-    except ConfigError as error:
-        raise ConfigError(f"--roster {path}: {error}") from None
 
 
 def _roster(values: dict[str, Any]) -> Roster:
@@ -61,7 +59,5 @@ def _id_of(name: str, text: object) -> str:
         raise ConfigError(f"site {name}: put a name that has a dot in double quotes")
     if not isinstance(text, str):
         raise ConfigError(f"site {name}: put its id in double quotes")
-    try:
+    with errors_of(f"site {name}"):
         return parse_node(text)
-    except ConfigError as error:
-        raise ConfigError(f"site {name}: {error}") from None

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.ports import pack_json
@@ -31,8 +31,8 @@ from p2pfl.products.sums.rules.wording import Waiting
 from p2pfl.storage.identity import QUESTIONS, is_in_use
 from p2pfl.storage.model_file import SavedModel
 from p2pfl.support.atomic_write import TEMPORARY, sync_directory, write_private
-from p2pfl.support.files import read_bounded
 from p2pfl.support.presence import exists
+from p2pfl.support.records import read_json
 
 ROLL_CALL = "roll-call"
 _STATUS = "status.json"
@@ -165,7 +165,9 @@ class QuestionsFolder:
 
     def commands(self) -> list[tuple[Path, Command | None]]:
         """The requests that wait; None for one that cannot be read."""
-        return [(file, _parsed(Command, file)) for file in sorted(self._requests.glob("*.request"))]
+        return [
+            (file, read_json(Command, file)) for file in sorted(self._requests.glob("*.request"))
+        ]
 
     def reply(self, request: Path, reply: Reply) -> None:
         """Answer a request; its command also notices if only the removal succeeds."""
@@ -182,7 +184,7 @@ class QuestionsFolder:
         Raises:
             StateError: it cannot be read.
         """
-        status = _parsed(Status, self.path / _STATUS)
+        status = read_json(Status, self.path / _STATUS)
         if status is None:
             raise StateError(
                 f"{self.path / _STATUS} cannot be read; start the node once more, with this "
@@ -220,7 +222,7 @@ class QuestionsFolder:
             write_private(request, command.model_dump_json().encode())
             while request.exists() and self.is_served():
                 threading.Event().wait(_POLL_S)
-            reply = _parsed(Reply, answer)
+            reply = read_json(Reply, answer)
         except OSError as error:
             raise StateError(f"cannot write to {self._requests}: {error.strerror}") from None
         finally:
@@ -236,13 +238,6 @@ class QuestionsFolder:
                 why = "has not replied; try again"
             raise StateError(f"the node of {self.path.parent} {why}")
         return reply
-
-
-def _parsed[M: BaseModel](kind: type[M], path: Path) -> M | None:
-    try:
-        return kind.model_validate_json(read_bounded(path))
-    except OSError, ValidationError:
-        return None
 
 
 def summed_model(values: Mapping[str, Any]) -> SavedModel:

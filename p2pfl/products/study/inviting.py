@@ -15,6 +15,7 @@ from p2pfl.lan.credentials.invitation import (
 )
 from p2pfl.lan.credentials.keys import INVITATION, STUDY, SwarmKey, kind_of
 from p2pfl.products.study.study import Study, parse_study
+from p2pfl.support.files import errors_of
 
 
 def invite_to(study: Study, key: SwarmKey, hosts: Sequence[str] = ()) -> Invitation:
@@ -57,7 +58,5 @@ def invited(text: str) -> tuple[Study, Invitation]:
 def read_invitation(path: Path) -> tuple[Study, Invitation]:
     """Read the file of an invitation to a study; raises as `invited`."""
     text = read_study_file(path, "invitation")
-    try:
+    with errors_of(path):
         return invited(text)
-    except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from None

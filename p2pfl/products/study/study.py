@@ -34,6 +34,7 @@ from p2pfl.products.tables.spec.spec import VERSION, Spec, lowest_version
 from p2pfl.products.tables.spec.spec_file import spec_of_values
 from p2pfl.products.tables.sums.listed import Listed, parse_listed
 from p2pfl.report.figures import SUBGROUP_COLUMNS_MAX
+from p2pfl.support.files import errors_of
 from p2pfl.support.toml import parse_toml
 from p2pfl.support.units import list_text
 
@@ -243,7 +244,7 @@ def parse_study(text: str, where: str = "the study") -> Study:
         ConfigError: it cannot be used; the sentence begins with `where`.
     """
     text = study_text(text)
-    try:
+    with errors_of(where):
         if (size := len(text.encode(errors="replace"))) > STUDY_BYTES_MAX:
             raise ConfigError(f"it has {size:,} bytes, at most {STUDY_BYTES_MAX:,} fit; shorten it")
         _check_visible(_SPELT_JOINER.sub("", text))
@@ -253,14 +254,10 @@ def parse_study(text: str, where: str = "the study") -> Study:
         prose = {key: _SPELT_JOINER.sub("", str(values.get(key))) for key in ("purpose", "contact")}
         for value in _texts_in(values | prose):  # TOML can spell any character as an escape
             _check_visible(value, f"the text '{value[:30]}'")
-    except ConfigError as error:
-        raise ConfigError(f"{where}: {error}") from None
     study = from_mapping(values, Study, where=where)
     study._text = text
-    try:
+    with errors_of(where):
         _check_parts(study)
-    except ConfigError as error:
-        raise ConfigError(f"{where}: {error}") from None
     return study
 
 
@@ -285,10 +282,8 @@ def with_task_file(text: str, path: Path) -> str:
     Raises:
         ConfigError: it is not TOML, or the task file cannot be read.
     """
-    try:
+    with errors_of(path):
         values = parse_toml(study_text(text))
-    except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from None
     if not isinstance(task := values.get("task"), str) or "task_file" in values:
         return text
     code = read_study_file(path.parent / task, f"{path}: task")

@@ -43,7 +43,7 @@ def file_status(path: Path) -> os.stat_result:
     Raises:
         BrokenImageError: there is no such file.
     """
-    with _file_errors():
+    with file_errors():
         status = path.stat()
     if not stat.S_ISREG(status.st_mode):
         raise BrokenImageError("is no file")
@@ -59,7 +59,7 @@ def read_image_file(path: Path) -> bytes:
     size = file_status(path).st_size
     if size > FILE_BYTES_MAX:
         raise BrokenImageError(f"has {size_text(size)}, at most {size_text(FILE_BYTES_MAX)}")
-    with _file_errors(), open_nonblocking(path) as file:
+    with file_errors(), open_nonblocking(path) as file:
         return file.read(size)
 
 
@@ -82,7 +82,8 @@ def is_dicom(head: bytes) -> bool:
 
 
 @contextmanager
-def _file_errors() -> Iterator[None]:
+def file_errors() -> Iterator[None]:
+    """Raise what keeps a file from being read as a `BrokenImageError` that continues its name."""
     try:
         yield
     except FileNotFoundError, ValueError:  # the latter: a name that no file can have

@@ -8,13 +8,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from pydantic import ValidationError
-
 from p2pfl.products.tables.analytics.findings import Findings
 from p2pfl.products.tables.analytics.sites import KnownSite
 from p2pfl.support.atomic_write import write_private
-from p2pfl.support.files import read_bounded
-from p2pfl.support.records import Record
+from p2pfl.support.records import Record, read_json
 
 log = logging.getLogger(__name__)
 
@@ -33,10 +30,7 @@ class Saved(Record):
 
 def load_own(state_dir: Path) -> Saved | None:
     """None if there is no such file or it cannot be read; a node finds it all again."""
-    try:
-        return Saved.model_validate_json(read_bounded(state_dir / OWN_FINDINGS))
-    except OSError, ValidationError:
-        return None
+    return read_json(Saved, state_dir / OWN_FINDINGS)
 
 
 def save_own(state_dir: Path, saved: Saved) -> None:

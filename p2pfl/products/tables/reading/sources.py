@@ -76,8 +76,7 @@ def read_file(path: Path, expected: Expected, options: ReadOptions) -> Grid:
         raise ConfigError(f"it cannot be read: {error.strerror or error}") from None
 
 
-def _read(file: BinaryIO, expected: Expected, options: ReadOptions) -> Grid:
-    assert isinstance(file, io.BufferedReader)
+def _read(file: io.BufferedReader, expected: Expected, options: ReadOptions) -> Grid:
     magic = file.peek(32)
     if magic.startswith((*_ZIP, _OLD_EXCEL, _PARQUET)) and not file.seekable():
         raise ConfigError("only text can be read from a pipe; give the name of the file")

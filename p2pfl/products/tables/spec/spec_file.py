@@ -15,7 +15,7 @@ from p2pfl.errors import ConfigError, StateError
 from p2pfl.product_loader import SPEC_FACT
 from p2pfl.products.tables.kinds import KINDS
 from p2pfl.products.tables.spec.spec import Spec, usual_hidden
-from p2pfl.support.files import read_user_file
+from p2pfl.support.files import errors_of, read_user_file
 from p2pfl.support.toml import parse_toml
 
 _WIDTH = 100
@@ -54,10 +54,8 @@ def read_spec(path: Path) -> Spec:
         values = parse_toml(data.removeprefix(b"\xef\xbb\xbf"))
     except ConfigError as error:
         raise ConfigError(f"--spec {path}: {error}; `p2pfl spec TABLE` writes one") from None
-    try:
+    with errors_of(f"--spec {path}"):
         return spec_of_values(values)
-    except ConfigError as error:
-        raise ConfigError(f"--spec {path}: {error}") from None
 
 
 def spec_of_values(values: Mapping[str, Any]) -> Spec:
