@@ -35,9 +35,9 @@ def and_list(texts: Sequence[str]) -> str:
     return " and ".join(filter(None, [", ".join(texts[:-1]), *texts[-1:]]))
 
 
-def count_text(count: int, noun: str) -> str:
-    """Format a count with its noun: `1 node`, `1,000 nodes`."""
-    return f"{count:,} {noun}" + "s" * (count != 1)
+def count_text(count: int, noun: str, plural: str = "") -> str:
+    """Format a count with its noun: `1 node`, `1,000 nodes`; `plural` is for irregular ones."""
+    return f"1 {noun}" if count == 1 else f"{count:,} {plural or noun + 's'}"
 
 
 def duration_text(seconds: float) -> str:

@@ -20,7 +20,6 @@ from p2pfl.products.study.approval import SPEC_FILE, TASK_FOLDER, state_dir_for
 from p2pfl.products.study.own_choices import OwnChoices
 from p2pfl.products.study.study import Study
 from p2pfl.products.tables.columns.table import Table, name_key
-from p2pfl.products.tables.spec.spec import ClassLabel
 from p2pfl.products.tables.task.resuming import with_earlier_options
 from p2pfl.runtime.privacy import study_hours
 from p2pfl.storage import state_files
@@ -114,7 +113,7 @@ def _of_study(study: Study, data: Path | None, state_dir: Path) -> dict[str, Any
         values |= {
             "task": str(data),
             "table.label": spec.label.name,
-            "table.negative": spec.label.negative if isinstance(spec.label, ClassLabel) else (),
+            "table.negative": spec.negative,
             "table.outline": str(folder / SPEC_FILE),
             "table.spec": str(folder / SPEC_FILE) if study.is_pinned else None,
             "table.holdout": study.holdout,

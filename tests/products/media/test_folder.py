@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from p2pfl.errors import ConfigError
-from p2pfl.products.media import file_beside, folder_stamp, has_images, scan_folder, unused_notices
+from p2pfl.products.media import file_beside, folder_stamp, has_media, scan_folder, unused_notices
 
 posix = pytest.mark.skipif(
     sys.platform != "linux", reason="needs links, pipes and any byte in names"
@@ -79,11 +79,11 @@ def test_a_class_may_be_named_like_a_split(tmp_path, names):
 
 def test_dicom_files_need_no_ending(tmp_path):
     tree(tmp_path, "ct/README")
-    assert not has_images(tmp_path)
+    assert not has_media(tmp_path)
     for name in ("ct/IM0001", "DICOMDIR"):
         (tmp_path / name).write_bytes(bytes(128) + b"DICM")
     assert list(places(tmp_path)) == ["ct/IM0001"]
-    assert has_images(tmp_path)
+    assert has_media(tmp_path)
 
 
 @posix

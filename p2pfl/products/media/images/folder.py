@@ -77,18 +77,13 @@ def is_image_name(text: str) -> bool:
     return text.rstrip().lower().endswith(_ENDINGS)
 
 
-def has_images(folder: Path) -> bool:
-    """Whether this is a folder with an image somewhere below it."""
+def has_media(folder: Path) -> bool:
+    """Whether this is a folder with an image somewhere below it, or a text file in a subfolder."""
     try:
-        return any(_is_image(folder, parts) for parts in _walk(folder))
-    except ConfigError:
-        return False
-
-
-def has_texts(folder: Path) -> bool:
-    """Whether this is a folder with a text file in one of its subfolders."""
-    try:
-        return any(len(parts) > 1 and _is_text(parts) for parts in _walk(folder))
+        return any(
+            (len(parts) > 1 and _is_text(parts)) or _is_image(folder, parts)
+            for parts in _walk(folder)
+        )
     except ConfigError:
         return False
 

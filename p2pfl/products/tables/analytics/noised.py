@@ -28,7 +28,7 @@ from p2pfl.products.tables.kinds.category import CategorySummary
 from p2pfl.products.tables.kinds.number import NumberSummary
 from p2pfl.products.tables.kinds.protocol import ColumnSpec
 from p2pfl.products.tables.model.site import Examples
-from p2pfl.products.tables.spec.spec import ClassLabel, Spec
+from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.storage.budget_file import BudgetFile
 from p2pfl.support.atomic_write import write_private
@@ -102,11 +102,10 @@ def noised_summary(mechanism: Mechanism, spec: Spec, examples: Examples, epsilon
         for one, histogram in zip(specs, histograms, strict=True)
     )
     assert isinstance(label, NumberSummary | CategorySummary)
-    negative = spec.label.negative if isinstance(spec.label, ClassLabel) else ()
     return Noised(
         epsilon=epsilon,
         noise=sensitivity * sigma_for(epsilon, mechanism.budget.config.delta, 1),
-        summary=Summary(rows=rows, label=label, columns=tuple(columns), negative=negative),
+        summary=Summary(rows=rows, label=label, columns=tuple(columns), negative=spec.negative),
     )
 
 

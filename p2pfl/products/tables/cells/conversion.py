@@ -251,11 +251,11 @@ class Converter:
             raise stray_error(column, parsed, "a number")
         return Numbers(column.name, parsed.values)
 
-    def parse_dates(self, column: Field) -> ParsedNumbers:
-        """Read a column as dates, with its strays.
+    def dates(self, column: Field) -> Dates:
+        """Read a column that must be dates.
 
         Raises:
-            CellError: the order of day and month is ambiguous.
+            CellError: a cell is no date, or the order of day and month is ambiguous.
         """
         order = self._order(column)
         texts, codes = column.distinct
@@ -263,29 +263,15 @@ class Converter:
         if has_offset(texts):
             self._note(f"the times in {quoted(column.name)} are converted from their zone to UTC")
         parsed = ParsedNumbers(values, np.flatnonzero(np.isinf(values)))
-        values[parsed.strays] = np.nan
+        if len(parsed.strays):
+            is_other_order = bool(readings(column.cells[int(parsed.strays[0])]))
+            what = f"a date with the {ORDERS[order]}" if is_other_order else "a date"
+            raise stray_error(column, parsed, what)
         placeholders = [readings(text).get(order) for text in column.missing.blanks]
         placeholders += [numeric_date(str(number)) for number in column.missing.numbers]
         if known := [days for days in placeholders if days is not None]:
-            parsed.values[np.isin(parsed.values, known)] = np.nan
-        return parsed
-
-    def dates(self, column: Field) -> Dates:
-        """Read a column that must be dates.
-
-        Raises:
-            CellError: a cell is no date, or the order of day and month is ambiguous.
-        """
-        parsed = self.parse_dates(column)
-        if len(parsed.strays):
-            raise self.date_error(column, parsed)
-        return Dates(column.name, parsed.values)
-
-    def date_error(self, column: Field, parsed: ParsedNumbers) -> CellError:
-        """The error for the first cell that is no date."""
-        is_other_order = bool(readings(column.cells[int(parsed.strays[0])]))
-        what = f"a date with the {ORDERS[self._order(column)]}"
-        return stray_error(column, parsed, what if is_other_order else "a date")
+            values[np.isin(values, known)] = np.nan
+        return Dates(column.name, values)
 
     def _mark(self, column: Field) -> Mark:
         """The decimal mark: by the user, the column, the file, the model's site, the separator."""

@@ -131,7 +131,7 @@ class CategorySpec(ColumnSpec, Extended):
 
     def as_version_1(self) -> Self:
         """Without buckets, and with one spelling of each level."""
-        return self.without_added().model_copy(update={"levels": _one_spelling(self.levels)})
+        return self.without_added().model_copy(update={"levels": one_spelling(self.levels)})
 
     @property
     def width(self) -> int:
@@ -322,7 +322,7 @@ def merge_categories(columns: Sequence[CategorySummary]) -> CategorySummary:
 
 def sorted_levels(levels: Iterable[str]) -> tuple[str, ...]:
     """The first spelling of each level, in `level_order`."""
-    return tuple(sorted(_one_spelling(levels), key=level_order))
+    return tuple(sorted(one_spelling(levels), key=level_order))
 
 
 def level_order(level: str) -> tuple[float, str, str]:
@@ -330,7 +330,8 @@ def level_order(level: str) -> tuple[float, str, str]:
     return number_of(level), level_key(level), level
 
 
-def _one_spelling(levels: Iterable[str]) -> tuple[str, ...]:
+def one_spelling(levels: Iterable[str]) -> tuple[str, ...]:
+    """The first spelling of each level, in their order."""
     spellings: dict[str, str] = {}
     for level in levels:
         spellings.setdefault(level_key(level), level)

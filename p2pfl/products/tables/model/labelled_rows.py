@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 from p2pfl.errors import TaskError
 from p2pfl.products.tables.cells.options import ReadOptions
 from p2pfl.products.tables.columns.table import Categories, Numbers, Table, level_key, name_key
+from p2pfl.products.tables.kinds.category import one_spelling
 from p2pfl.products.tables.model.predictor import Predictor
 from p2pfl.products.tables.spec.spec import ClassLabel
 from p2pfl.support.records import CELL_ROWS
@@ -63,13 +64,10 @@ def apply_models(models: Mapping[str, Predictor], file: Path, options: ReadOptio
     if isinstance(first.label, Numbers):
         return LabelledRows(tables, (), first.label.values, outputs, tuple(warnings))
     assert isinstance(first.label, Categories)
-    spellings: dict[str, str] = {}
-    for names in (*(model.spec.classes for model in models.values()), first.label.levels):
-        for name in names:
-            spellings.setdefault(level_key(name), name)
-    places = {key: at for at, key in enumerate(spellings)}
+    of_models = (name for model in models.values() for name in model.spec.classes)
+    classes = one_spelling([*of_models, *first.label.levels])
+    places = {level_key(name): at for at, name in enumerate(classes)}
     truth = np.array([places[key] for key in first.label.keys])[first.label.codes]
-    classes = tuple(spellings.values())
     predictions = {}
     for name, model in models.items():
         known = [places[level_key(one)] for one in model.spec.classes]

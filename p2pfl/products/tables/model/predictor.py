@@ -28,7 +28,7 @@ from p2pfl.products.tables.model.network import BUCKETS, Network
 from p2pfl.products.tables.model.site import read_options
 from p2pfl.products.tables.model.thresholds import chosen_classes, parse_thresholds
 from p2pfl.products.tables.reading.reading import read_for_prediction, read_table
-from p2pfl.products.tables.spec.spec import ClassLabel, Spec
+from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.spec_file import spec_of_model
 from p2pfl.storage import state_files
 from p2pfl.storage.model_file import SavedModel
@@ -118,13 +118,12 @@ class Predictor:
         Raises:
             TaskError: as `predict`.
         """
-        label = self.spec.label
         options = replace(
             self._combined(given),
-            label=given.label or label.name,
+            label=given.label or self.label,
             is_for_score=True,
             task="classification" if self.spec.classes else "regression",
-            negative=label.negative if isinstance(label, ClassLabel) else (),
+            negative=self.spec.negative,
         )
         return read_table(rows, options, self._kinds_in(rows, options))
 

@@ -43,7 +43,7 @@ from p2pfl.products.tables.reading.folder import CLASS, FolderWatch
 from p2pfl.products.tables.reading.reading import read_table
 from p2pfl.products.tables.spec.outline import check_classes, outlined_summary
 from p2pfl.products.tables.spec.reasons import revisable, taken_for_names
-from p2pfl.products.tables.spec.spec import ClassLabel, NumberLabel, Spec
+from p2pfl.products.tables.spec.spec import NumberLabel, Spec
 from p2pfl.products.tables.spec.spec_file import read_spec
 from p2pfl.products.tables.spec.summary import Summary, summarize
 from p2pfl.support import shell
@@ -116,7 +116,7 @@ def options_under(spec: Spec, options: ReadOptions, *, is_pinned: bool) -> ReadO
         options,
         label=options.label or spec.label.name,
         task="classification" if spec.classes else "regression",
-        negative=options.negative or _negative(spec),
+        negative=options.negative or spec.negative,
         pins=spec.backbones,
     )
 
@@ -482,7 +482,7 @@ class Site:
 
     def _is_read_as(self, table: Table, spec: Spec) -> bool:
         is_label = table.label is not None and table.label.kind == spec.label.kind
-        if not is_label or (_negative(spec) and not self.options.negative):
+        if not is_label or (spec.negative and not self.options.negative):
             return False
         return all(
             table.features[key].kind == column.kind if key in table.features else column.optional
@@ -490,7 +490,7 @@ class Site:
         )
 
     def _summarize(self, table: Table) -> Summary:
-        negative = self.options.negative or (_negative(self.pinned) if self.pinned else ())
+        negative = self.options.negative or (self.pinned.negative if self.pinned else ())
         try:
             summary = summarize(self._with_columns(table, self.adopted), self._name, negative)
         except ValidationError as error:
@@ -564,10 +564,6 @@ def _unused_models(config: TableConfig, table: Table) -> list[str]:
         for kind, model in (("image", config.image_model), ("text", config.text_model))
         if model is not None and kind not in kinds
     ]
-
-
-def _negative(spec: Spec) -> tuple[str, ...]:
-    return spec.label.negative if isinstance(spec.label, ClassLabel) else ()
 
 
 def targets_of(table: Table, spec: Spec) -> Targets:

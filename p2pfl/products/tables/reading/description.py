@@ -9,7 +9,7 @@ from p2pfl.products.tables.columns.table import Categories, Numbers, Table
 from p2pfl.products.tables.kinds import KINDS
 from p2pfl.support.readers.grid import quoted
 from p2pfl.support.text import printable
-from p2pfl.support.units import list_text
+from p2pfl.support.units import count_text, list_text
 
 _LISTED = 15
 
@@ -17,7 +17,7 @@ _LISTED = 15
 def describe(table: Table) -> list[str]:
     """Return printable lines on rows, label, columns and notes; warnings are not among them."""
     features = list(table.features.values())
-    size = f"{_counted(table.rows, 'row')}, {_counted(len(features), 'feature')}"
+    size = f"{count_text(table.rows, 'row')}, {count_text(len(features), 'feature')}"
     lines = [] if table.label is None else [_label(table.label)]
     for name, kind in KINDS.items():
         if columns := [column.describe() for column in features if column.kind == name]:
@@ -35,7 +35,7 @@ def describe(table: Table) -> list[str]:
 
 def outline(table: Table) -> list[str]:
     """Return printable lines on the rows, what was left out, and what had to be guessed."""
-    line = f"{table.source}, {_counted(table.rows, 'row')}"
+    line = f"{table.source}, {count_text(table.rows, 'row')}"
     if table.left_out:
         reasons = [f"{name} ({reason})" for name, reason in table.left_out.items()]
         line += f"; left out: {listed(reasons)}"
@@ -76,11 +76,7 @@ def _label(label: Numbers | Categories) -> str:
     classes = [
         f"{level} ({rows:,})" for level, rows in zip(label.levels, label.counts, strict=True)
     ]
-    return f"label {label.name}: {_counted(len(classes), 'class', 'classes')}: {listed(classes)}"
-
-
-def _counted(count: int, one: str, many: str | None = None) -> str:
-    return f"1 {one}" if count == 1 else f"{count:,} {many or one + 's'}"
+    return f"label {label.name}: {count_text(len(classes), 'class', 'classes')}: {listed(classes)}"
 
 
 def _percent(share: float) -> str:

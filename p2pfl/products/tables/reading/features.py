@@ -14,7 +14,7 @@ from p2pfl.products.tables.cells.dates import readings, unix_date
 from p2pfl.products.tables.cells.editions import Rule
 from p2pfl.products.tables.cells.levels import Levels, count_levels
 from p2pfl.products.tables.columns import limits
-from p2pfl.products.tables.columns.table import Categories, Column, Dates, Numbers
+from p2pfl.products.tables.columns.table import Categories, Column, Numbers
 from p2pfl.support import shell
 from p2pfl.support.readers.columns import BREAK, NumberColumn
 from p2pfl.support.readers.grid import quoted
@@ -61,10 +61,7 @@ def guess(column: Field, converter: Converter) -> Column | str:
         if has_slips(column, parsed):
             raise stray_error(column, parsed, "a number", is_guess=True)
     elif column.look == "date":
-        parsed = converter.parse_dates(column)
-        if len(parsed.strays):
-            raise converter.date_error(column, parsed)
-        return Dates(column.name, parsed.values)
+        return converter.dates(column)
     levels = count_levels(column)
     if _may_have_code_na(column, levels.column):
         converter.notes.append(

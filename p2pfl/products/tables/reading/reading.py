@@ -71,10 +71,7 @@ def is_table(path: str | os.PathLike[str]) -> bool:
     """Whether a file's name says that it is a table, or it is a folder of images or texts."""
     if has_table_ending(path):
         return True
-    if not is_folder(path):
-        return False
-    folder = Path(path).expanduser()
-    return media.has_images(folder) or media.has_texts(folder)
+    return is_folder(path) and media.has_media(Path(path).expanduser())
 
 
 def read_table(source: Any, options: ReadOptions, kinds: Mapping[str, Kind] | None = None) -> Table:

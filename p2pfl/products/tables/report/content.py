@@ -16,7 +16,7 @@ from p2pfl.products.tables.columns.table import level_key, name_key
 from p2pfl.products.tables.model.figures.measuring import THRESHOLDS
 from p2pfl.products.tables.model.figures.subgroups import level_order
 from p2pfl.products.tables.model.network import Network
-from p2pfl.products.tables.spec.spec import ClassLabel, NumberLabel, Spec
+from p2pfl.products.tables.spec.spec import NumberLabel, Spec
 from p2pfl.products.tables.spec.spec_file import spec_of_model
 from p2pfl.products.tables.task.samples import is_sample
 from p2pfl.report.content import Embedded, Subject
@@ -73,7 +73,7 @@ class TableModel:
             label.name,
             spec.classes,
             tuple(spec.kinds),
-            negative=label.negative if isinstance(label, ClassLabel) else (),
+            negative=spec.negative,
             is_made_up=is_sample(spec),
             embedded=tuple(embedded),
             hidden=spec.hidden,

@@ -26,7 +26,7 @@ from p2pfl.products.tables.kinds.protocol import ColumnSpec, ColumnSummary
 from p2pfl.products.tables.spec.absent import fit_beside_absent
 from p2pfl.products.tables.spec.denials import Told
 from p2pfl.products.tables.spec.fitting import fit_spec
-from p2pfl.products.tables.spec.spec import ClassLabel, NumberLabel, Spec
+from p2pfl.products.tables.spec.spec import NumberLabel, Spec
 from p2pfl.products.tables.spec.summary import LabelSummary, Summary
 from p2pfl.support import shell
 from p2pfl.support.records import Count, Record
@@ -108,14 +108,12 @@ def decide(
     generation = min(best.generation + 1, 2**40)
     of_absent = [offer for offer in fitting if set(offer.sites) - sites.keys() - denied]
     absent = {site for offer in of_absent for site in offer.sites} - sites.keys() - denied
-    label = best.spec.label
     if absent:
         earlier = [offer.spec for offer in of_absent]
         rescales = any(offer.has_any_of(denied) for offer in of_absent)
         fitted = fit_beside_absent(sites.values(), earlier, rescales=rescales)
     else:
-        is_label_kept = isinstance(label, ClassLabel) and bool(label.negative)
-        fitted = fit_spec(sites.values(), label if is_label_kept else None)
+        fitted = fit_spec(sites.values(), best.spec.label if best.spec.negative else None)
     may_change = not absent or not {*sites, *absent} <= set(best.sites) - set(best.without)
     is_outdated = _has_grown(best.spec, fitted) or (
         may_change and _differs(best.spec, fitted, sites.values())
@@ -154,12 +152,11 @@ def misfit(own: Summary, spec: Spec) -> str:
     label = spec.label
     if name_key(own.label.name) != name_key(label.name):
         return _other_label(label.name, own)
-    has_negative = isinstance(label, ClassLabel) and bool(label.negative)
-    if own.negative and not has_negative:
+    if own.negative and not spec.negative:
         return "it was made without --negative"
     if label.kind == "number" and not _is_numeric(own.label):
         return f"it takes '{label.name}' for a quantity, and here that is text"
-    if spec.classes and own.label.kind == "number" and not has_negative:
+    if spec.classes and own.label.kind == "number" and not spec.negative:
         return f"it takes '{label.name}' for classes, and here that is a quantity"
     return (
         _other_backbone(own, spec.features)

@@ -146,6 +146,11 @@ class Spec(StrictRecord):
         return self.label.classes if isinstance(self.label, ClassLabel) else ()
 
     @property
+    def negative(self) -> tuple[str, ...]:
+        """The label's values that count as negative; empty unless they make two classes of it."""
+        return self.label.negative if isinstance(self.label, ClassLabel) else ()
+
+    @property
     def outputs(self) -> int:
         """Of the model: one for a quantity, one logit for two classes, or one for each of more."""
         return output_count(self.label)

@@ -81,8 +81,12 @@ def outside_sentences(table: Table, spec: Spec) -> Iterator[tuple[str, str]]:
 
 def outside_note(counts: Mapping[str, int]) -> str:
     """The note under a result, given the values of all sites outside the range, by column."""
-    listed = ", ".join(f"{name} {rows:,}" for name, rows in counts.items())
     return (
-        f"{OUTSIDE}: {listed}. If they stand for missing values, or have another unit, the figures "
-        "are wrong."
+        f"{OUTSIDE}: {by_column(counts)}. If they stand for missing values, or have another unit, "
+        "the figures are wrong."
     )
+
+
+def by_column(counts: Mapping[str, int]) -> str:
+    """As in `age 12, weight 1,200`."""
+    return ", ".join(f"{name} {rows:,}" for name, rows in counts.items())

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
-from p2pfl.products.tables.sums.cautions import outside_note
+from p2pfl.products.tables.sums.cautions import by_column, outside_note
 from p2pfl.products.tables.sums.fit import Fit, Term
 from p2pfl.products.tables.sums.sheet import Sheet, study_notes
 from p2pfl.support.units import and_list, count_text
@@ -121,14 +121,10 @@ def _rows(fit: Fit) -> Iterator[str]:
         f"{f'{left_out:,}' if left_out else 'none'} left out."
     )
     if rows.missing:
-        yield f"Missing values: {_by_column(rows.missing)}."
+        yield f"Missing values: {by_column(rows.missing)}."
     if rows.unlisted:
-        yield f"Levels that the spec does not list: {_by_column(rows.unlisted)}."
+        yield f"Levels that the spec does not list: {by_column(rows.unlisted)}."
     if rows.one_class:
         yield f"At sites with only one class: {count_text(rows.one_class, 'row')}."
     if fit.sites_with_rows < len(fit.sites):
         yield f"The rows used are from {fit.sites_with_rows} of the {len(fit.sites)} sites."
-
-
-def _by_column(counts: Mapping[str, int]) -> str:
-    return ", ".join(f"{name} {rows:,}" for name, rows in counts.items())

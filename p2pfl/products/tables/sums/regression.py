@@ -15,7 +15,7 @@ import numpy as np
 from p2pfl.errors import SumError
 from p2pfl.products.sums.rules.question import Summing, Values
 from p2pfl.products.tables.columns.people import People
-from p2pfl.products.tables.spec.spec import ClassLabel, Spec
+from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.sums import cautions, newton
 from p2pfl.products.tables.sums.fit import Fit, RowCounts, Term
 from p2pfl.products.tables.sums.terms import Cases, Factor, Quantity
@@ -65,7 +65,7 @@ def regression(cases: Cases, spec: Spec, sites: Sequence[str], *, by_site: bool)
     return Fit(
         label=label.name,
         classes=spec.classes,
-        negative=spec.label.negative if isinstance(spec.label, ClassLabel) else (),
+        negative=spec.negative,
         sites=tuple(sites),
         sites_with_rows=sites_with_rows,
         by_site=by_site,

@@ -27,7 +27,7 @@ from p2pfl.products.tables.model.site import Site
 from p2pfl.products.tables.model.split import Split
 from p2pfl.products.tables.reading.description import describe, outline
 from p2pfl.products.tables.spec.fitting import fit_spec
-from p2pfl.products.tables.spec.spec import ClassLabel, Spec
+from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.spec_file import read_spec, spec_of_model
 from p2pfl.products.tables.spec.summary import Summary
 from p2pfl.products.tables.task.follower import SpecFollower
@@ -262,7 +262,7 @@ def check_options(config: DeviceConfig, pinned: Spec | None) -> None:
     label = pinned.label
     if table.label is not None and name_key(table.label) != name_key(label.name):
         raise ConfigError(f"--label is '{table.label}', but {table.spec} predicts '{label.name}'")
-    if table.negative and not (isinstance(label, ClassLabel) and label.negative):
+    if table.negative and not pinned.negative:
         raise ConfigError(f"{table.spec} was written without --negative; write it again with that")
 
 
