@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -17,11 +17,6 @@ _NEGLIGIBLE = 0.005
 """A smaller difference of accuracy, AUC or R², or a smaller share of a loss, counts as none."""
 _WORTHWHILE = 0.02
 """A larger one must not be overlooked."""
-
-
-def margin_of(influences: Iterable[float], z: float = Z) -> float:
-    """Half the width of a figure's interval, from how far each independent part moves it."""
-    return z * math.hypot(*influences)
 
 
 def verdict_of(gain: float, margin: float) -> Verdict:

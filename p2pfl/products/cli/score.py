@@ -124,14 +124,14 @@ def _path_and_choice(word: str) -> tuple[Path, str | None]:
 
 def _overlap(path: Path, table: Table) -> Overlap | None:
     """How many of these rows a node has trained on; None if that is not known."""
+    from p2pfl.products.tables.model.memory import load_memory
     from p2pfl.products.tables.model.overlap import overlap
-    from p2pfl.products.tables.task.resuming import earlier_history
 
-    history = earlier_history(path) if path.is_dir() else None
-    if history is None:
+    memory = load_memory(path) if path.is_dir() else None
+    if memory is None:
         return None
-    found = overlap(history, table)
-    return None if history.is_partial and not found.is_clear else found
+    found = overlap(memory.history, table)
+    return None if memory.history.is_partial and not found.is_clear else found
 
 
 def _on_overlaps(

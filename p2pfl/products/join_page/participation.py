@@ -69,7 +69,8 @@ class Participation:
         self._questions = QuestionsFolder(kept.state_dir)
         assert self._invitation.key is not None  # `invited` refuses a study without one
         self._credentials = Credentials.observer(self._invitation.key)
-        self._dashboard = Proxy(self._credentials)
+        # it shows what peers send, and so has a port of its own
+        self.dashboard = Proxy(self._credentials)
         self._process: NodeProcess | None = None
         self._address = ""
         self._status: Mapping[str, Any] = {}
@@ -86,10 +87,6 @@ class Participation:
     def is_running(self) -> bool:
         """Whether the site's node runs, here or elsewhere."""
         return self.has_child or self._questions.is_served()
-
-    async def serve_dashboard(self) -> None:
-        """Serve it until cancelled. It shows what peers send, and so has a port of its own."""
-        await self._dashboard.serve()
 
     def needs_approval(self) -> bool:
         """Whether something has changed that the approval does not cover; blocks.
@@ -186,7 +183,7 @@ class Participation:
             "is_running": is_running,
             "can_start": has_copy and not is_running,
             "can_stop": self.has_child and phase != "stopping",
-            "dashboard": self._dashboard.page(self._address) if phase == "running" else "",
+            "dashboard": self.dashboard.page(self._address) if phase == "running" else "",
             "result": self._result and asdict(self._result),
             "has_copy": has_copy,
             "next_run": self._next_run(sums),

@@ -197,7 +197,7 @@ class JoinPage:
         site = Participation(kept, joined, self._own)
         self._reset()
         self._site = site
-        self._dashboard = self._tasks.create_task(site.serve_dashboard())
+        self._dashboard = self._tasks.create_task(site.dashboard.serve())
         return site
 
     def _require_idle(self) -> None:

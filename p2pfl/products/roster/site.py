@@ -111,7 +111,7 @@ class RosterSite(Role):
         self._state_dir, self._access, self._budget = path, access, budget
         self._folder = QuestionsFolder(path)
         stack.callback(self._folder.close)
-        self.sums = Sums(None, asyncio.to_thread, time.time)
+        self.sums = Sums(asyncio.to_thread, time.time)
         return self._guarded(partial(self._open, me))
 
     def services(self, node: Node, path: Path) -> dict[str, Job]:

@@ -80,11 +80,10 @@ class _Call:
 
 
 class Sums:
-    """The questions of one site.
+    """The questions of one site; all waits for `begin`.
 
     Args:
-        respondent: is used by nobody else. Without one, all waits for `begin`.
-        executor: runs it.
+        executor: runs the respondent.
         wall_clock: Unix seconds.
 
     Attributes:
@@ -92,9 +91,7 @@ class Sums:
         overview: is replaced after every step; for this site's people only.
     """
 
-    def __init__(
-        self, respondent: Respondent | None, executor: Executor, wall_clock: Clock
-    ) -> None:
+    def __init__(self, executor: Executor, wall_clock: Clock) -> None:
         self.overview = Overview({}, {}, [], [], [])
         self.roster: Roster | None = None
         self._respondent: Respondent | None = None
@@ -106,11 +103,9 @@ class Sums:
         self._has_job = asyncio.Event()
         self._has_stepped = asyncio.Event()
         self._has_stopped = False
-        if respondent is not None:
-            self.begin(respondent)
 
     def begin(self, respondent: Respondent) -> None:
-        """Answer questions with this respondent from now on; it may be called from any thread."""
+        """Answer questions with this respondent, which nobody else uses; from any thread."""
         self.overview = Overview.of(respondent)
         self.roster = respondent.roster
         self._respondent = respondent

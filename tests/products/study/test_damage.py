@@ -13,7 +13,8 @@ import pytest
 from p2pfl.build import run_node
 from p2pfl.errors import P2pflError
 from p2pfl.products.study.approval import read_approval
-from p2pfl.products.tables.task.resuming import earlier_history, earlier_memory
+from p2pfl.products.tables.model.memory import load_memory
+from p2pfl.products.tables.task.resuming import earlier_memory
 from p2pfl.storage import kept_models
 from p2pfl.storage.kept_models import list_models
 from tests.cli.commands import output, p2pfl, refusal
@@ -85,7 +86,7 @@ def restart(state):
         assert site.is_approved
         async with run_node(site.prepare()) as running:
             node = running.node
-            history = earlier_history(state)
+            history = load_memory(state).history
             rows = history.is_partial, history.is_held_out.tolist()
             return node.id, node.result().provenance.sealed, site.config.table, site.finished, rows
 

@@ -89,7 +89,8 @@ def start_site(
         random_bytes=random_bytes or world.rng("sums", host.place, starts).bytes,
         approves_all=approves_all,
     )
-    sums = Sums(respondent, at_once, world.clock(host))
+    sums = Sums(at_once, world.clock(host))
+    sums.begin(respondent)
 
     async def answer(node: Node) -> None:
         await sums.run(node.documents)

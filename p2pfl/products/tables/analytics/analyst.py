@@ -11,6 +11,7 @@ import asyncio
 import logging
 import math
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from threading import Lock
@@ -70,8 +71,8 @@ class Analyst:
         self._alone: Alone | None = None
         self._training_alone = Lock()  # the examiner's thread may need that model first
         self._compared: tuple[Examples, Predictions | None] | None = None
-        self._warnings: list[str] | None = None
-        self._left_out: list[str] = []
+        self.warnings: Sequence[str] | None = None
+        self.left_out: Sequence[str] = ()
         self._examined: Summary | None = None
         self._reader = SiteReader()
         self._contradictions = Contradictions()
@@ -120,14 +121,6 @@ class Analyst:
         if scores.alone is None or scores.margin is None:
             return None
         return Gain(together=scores.swarm.main, alone=scores.alone.main, margin=scores.margin)
-
-    def warnings(self) -> list[str] | None:
-        """See `examiner.Analytics`."""
-        return self._warnings
-
-    def left_out(self) -> list[str]:
-        """Sentences on the columns that any site of the swarm leaves out."""
-        return self._left_out
 
     def guard(self, node: Node) -> None:
         """Keep a node from mixing with sites whose label contradicts; before it runs."""
@@ -257,7 +250,7 @@ class Analyst:
             self._contradictions.review(published if self._config.privacy.is_on else sites, synced)
         name = next((site.name for site in sites if site.node == me), "")
         warnings = find_warnings(sites)
-        self._warnings = [warning.text for warning in warnings if warning.site == name]
+        self.warnings = [warning.text for warning in warnings if warning.site == name]
         for warning in warnings:
             # of two sites that differ, either may be the wrong one
             may_be_ours = len(sites) == 2 and warning.kind in ("units", "coding", "label-coding")
@@ -265,7 +258,7 @@ class Analyst:
             is_relevant = warning.site == name or may_be_ours or concerns_all
             if is_relevant and warning.kind != "apart":  # the agreement on a spec tells that
                 self._warn(warning.kind, f"{warning.site} {warning.column}", str(warning))
-        self._left_out = left_out_sentences(sites)
+        self.left_out = left_out_sentences(sites)
         if line := differing_classes(site for site in sites if not site.apart):
             self._news["classes"] = line
         return time.thread_time() - began

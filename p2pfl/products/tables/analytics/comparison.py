@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.learning.comparison.paired import Verdict, Z, margin_of, verdict_of
+from p2pfl.learning.comparison.paired import Verdict, Z, verdict_of
 from p2pfl.products.tables.analytics.findings import Metrics, Scores
 from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.model.scores import auc, rankable
@@ -59,7 +59,7 @@ def compare(
     influence = partial(auc_influence, people=people) if classes else _r2_influence
     differences = influence(truth, swarm) - influence(truth, alone)
     gain = _rounded(scores.swarm.main - scores.alone.main)
-    margin = margin_of(differences, _INTERIM_Z if is_interim else Z)
+    margin = (_INTERIM_Z if is_interim else Z) * math.hypot(*differences)
     if classes:
         # two perfect scores show no variance, yet one more row could cost either of them this much
         ranked = rankable(truth, people)

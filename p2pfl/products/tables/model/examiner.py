@@ -62,16 +62,13 @@ class Tally(Record):
 class Analytics(Protocol):
     """What a site's analyst adds to the figures; it is asked off the event loop."""
 
+    warnings: Sequence[str] | None
+    """What the published statistics show to be wrong here; None until they are reviewed."""
+    left_out: Sequence[str]
+    """Sentences on the columns that the swarm, or some of its sites, leave out."""
+
     def gain(self, examples: Examples, predicted: NDArray[np.float64]) -> Gain | None:
         """Compare these predictions for the held-out rows with those of the site alone."""
-        ...
-
-    def warnings(self) -> Sequence[str] | None:
-        """What the published statistics show to be wrong here; None until they are reviewed."""
-        ...
-
-    def left_out(self) -> Sequence[str]:
-        """Sentences on the columns that the swarm, or some of its sites, leave out."""
         ...
 
 
@@ -184,8 +181,8 @@ class TableExaminer:
             subgroups = self._site.config.subgroup
             figures = measure(self._network, weights, examples, predicted, subgroups)
             gain = self.analytics.gain(examples, predicted) if self.analytics else None
-        reviewed = self.analytics.warnings() if self.analytics else None
-        left_out = self.analytics.left_out() if self.analytics else ()
+        reviewed = self.analytics.warnings if self.analytics else None
+        left_out = self.analytics.left_out if self.analytics else ()
         warnings = [*self._own_warnings(examples), *(reviewed or ())]
         history = self._site.history
         more = {

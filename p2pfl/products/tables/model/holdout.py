@@ -11,7 +11,7 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pfl.products.tables.columns.table import Groups, Table, text_hash
+from p2pfl.products.tables.columns.table import Table, text_hash
 from p2pfl.products.tables.spec.spec import Spec
 
 Hashes = NDArray[np.uint64]
@@ -77,11 +77,6 @@ def partial_hashes(table: Table) -> NDArray[np.uint32]:
 def shuffled(hashes: Hashes) -> NDArray[np.intp]:
     """An order of these rows that is the same for the same rows, and unlike it for any others."""
     return np.argsort(_mix(np.bitwise_xor(hashes, hashes.sum(), dtype=np.uint64)))
-
-
-def group_hashes(groups: Groups, hashes: Hashes) -> Hashes:
-    """(rows,) the hash of each row's group; a row without one keeps its own."""
-    return np.where(groups.bits == 0, hashes, groups.bits)
 
 
 def with_labels(table: Table, hashes: Hashes) -> Hashes:

@@ -78,7 +78,8 @@ class Split(Record):
         if self.joins_equal_rows:
             hashes = holdout.pattern_hashes(table)
         groups = self.groups(table)
-        return hashes if groups is None else holdout.group_hashes(groups, hashes)
+        # a row without a group keeps its own hash
+        return hashes if groups is None else np.where(groups.bits == 0, hashes, groups.bits)
 
     def is_held_out(
         self, table: Table, hashes: holdout.Hashes, share: float | None

@@ -218,16 +218,6 @@ def _published_summary(state_dir: Path) -> Summary | None:
     return None
 
 
-def earlier_history(state_dir: Path) -> RowHistory | None:
-    """The rows that a node has trained on, also while it runs; None if they are not known.
-
-    Raises:
-        StateError: a later release wrote them.
-    """
-    memory = load_memory(state_dir)
-    return None if memory is None else memory.history
-
-
 def _split_of(saved: dict[str, Any]) -> Split | None:
     if "table" not in saved:
         return None
