@@ -16,6 +16,8 @@ COLUMNS_MAX = 24
 SUBGROUP_COLUMNS_MAX = 8
 LEVELS_MAX = 12
 """Of one column of subgroups."""
+NAME_LENGTH_MAX = 60
+"""The name of a level, or of a column of subgroups, is cut to so many characters."""
 WARNINGS_MAX = 10
 LEFT_OUT_MAX = 20
 DESCRIBED_MAX = 100

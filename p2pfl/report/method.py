@@ -8,10 +8,8 @@ from xml.etree.ElementTree import Element  # nosec B405 # written, never parsed
 from p2pfl.report.content import Report
 from p2pfl.report.figures import UNSURE_SHARE_MAX
 from p2pfl.report.markup import Content, note, paragraph, section, table
-from p2pfl.report.notation import names, percent
+from p2pfl.report.notation import COLUMN_NAMES_MAX, names, percent
 from p2pfl.report.sites import Site
-
-_NAMES_MAX = 40
 
 
 def kind_of_model(report: Report) -> Element | None:
@@ -44,7 +42,7 @@ def kind_of_model(report: Report) -> Element | None:
         )
     if len(subject.classes) > 1:
         training += " It answers with the class that it finds most likely."
-    reads = f"It reads {names(subject.columns, _NAMES_MAX)}."
+    reads = f"It reads {names(subject.columns, COLUMN_NAMES_MAX)}."
     return section("What kind of model is it?", paragraph(f"{kind} {reads}"), paragraph(training))
 
 

@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from p2pfl.report.estimates import Estimate
 from p2pfl.support.units import and_list, figure, list_text
 
+COLUMN_NAMES_MAX = 40
+"""So many columns are named in one sentence."""
 _NAMES_MAX = 12
 
 

@@ -11,7 +11,7 @@ from p2pfl.report.charts import bar
 from p2pfl.report.content import Report
 from p2pfl.report.estimates import Estimate, share
 from p2pfl.report.markup import Content, note, paragraph, section, table, tag, with_span
-from p2pfl.report.notation import amount, error, names, percent, quoted, score
+from p2pfl.report.notation import COLUMN_NAMES_MAX, amount, error, names, percent, quoted, score
 from p2pfl.report.pooling import Comparison, Matrix, site_comparisons
 from p2pfl.report.sites import Site
 from p2pfl.report.subgroups import subgroups
@@ -31,7 +31,6 @@ _MEANINGS = {
 }
 _MATRIX_CLASSES_MAX = 10
 _COLUMNS_SHOWN = 12
-_NAMES_MAX = 40
 
 
 def sections(report: Report) -> Iterator[Element | None]:
@@ -281,5 +280,5 @@ def _importance(report: Report) -> Element | None:
             "the outcome. The most important column is set to 100%."
         ),
         table(["Column", "Importance", ""], rows, "bars"),
-        note(f"Less or not at all important: {names(others, _NAMES_MAX)}." if others else ""),
+        note(f"Less or not at all important: {names(others, COLUMN_NAMES_MAX)}." if others else ""),
     )

@@ -18,7 +18,7 @@ from p2pfl.products.media.images.content import NO_IMAGE
 from p2pfl.products.media.images.folder import Scan
 from p2pfl.support.units import count_text, list_text
 
-_BROKEN_SHARE_MAX = 0.1
+BROKEN_SHARE_MAX = 0.1
 _NEAR_SHARE = 0.05
 """Near copies are nearer than this share of the mean squared distance. A fixed cosine of 0.98
 finds about the same in ultrasound scans, but also a quarter of handwritten digits."""
@@ -57,7 +57,7 @@ def sift(names: Sequence[str], labels: Sequence[Hashable], embedded: Embedded) -
     files = int(embedded.present.sum()) + len(faults)
     if reports and not files:
         raise ConfigError(f"its DICOM files hold no images: {list_text(reports, 3)}")
-    if len(faults) > max(1, _BROKEN_SHARE_MAX * files) or len(faults) == files > 0:
+    if len(faults) > max(1, BROKEN_SHARE_MAX * files) or len(faults) == files > 0:
         raise ConfigError(
             f"{len(faults):,} of {count_text(files, 'image')} cannot be used, at most a "
             f"tenth may: {list_text(reasons, 3)}; mend or remove them"

@@ -7,14 +7,13 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from p2pfl.products.tables.spec.summary import Summary
+from p2pfl.report.figures import Share, Size
 from p2pfl.support.records import Count, Number, Record, Text
 
 PROFILE_CLASSES_MAX = 12
 PROFILE_TERMS_MAX = 32
 DRIFTS_MAX = 16
 
-Share = Annotated[float, Field(ge=0, le=1)]
-Size = Annotated[Number, Field(ge=0)]
 Correlations = Annotated[
     dict[Text, Annotated[float, Field(ge=-1, le=1)]], Field(max_length=PROFILE_TERMS_MAX)
 ]

@@ -16,12 +16,12 @@ from p2pfl.products.tables.analytics.findings import Scores
 from p2pfl.products.tables.analytics.left_out import left_out_columns
 from p2pfl.products.tables.analytics.sites import KnownSite, SiteReader
 from p2pfl.products.tables.spec.published import TASK_LABEL
+from p2pfl.report.figures import LEFT_OUT_MAX
 from p2pfl.support.records import CELL_ROWS, Record
 
 FIGURES_MAX = 20_000
 """Columns times sites; further columns are checked, but not listed."""
 WARNINGS_MAX = 200
-_LEFT_OUT_MAX = 20
 
 
 class SiteReport(Record):
@@ -107,8 +107,8 @@ def make_report(
 def left_out_sentences(sites: Sequence[KnownSite]) -> list[str]:
     """At most 20 sentences that say which columns are left out, by which sites and why."""
     sentences = [f"{column.fact}." for column in left_out_columns(sites)]
-    if len(sentences) > _LEFT_OUT_MAX:
-        rest = len(sentences) - _LEFT_OUT_MAX + 1
+    if len(sentences) > LEFT_OUT_MAX:
+        rest = len(sentences) - LEFT_OUT_MAX + 1
         sentences[-rest:] = [f"{rest:,} more columns are left out."]
     return sentences
 

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Literal
 
 from p2pfl.config import TableConfig
 from p2pfl.products import media
 from p2pfl.products.media import Backbone, Embedder
-
-Medium = Literal["image", "text"]
 
 
 class Embedders:
@@ -27,10 +24,10 @@ class Embedders:
         self._places = media.Places(
             cache=_path(config.embedding_cache), backbones=_path(config.backbones), quiet=quiet
         )
-        self._named: dict[Medium, Embedder] = {}
+        self._named: dict[media.Kind, Embedder] = {}
         self._opened: dict[Backbone, Embedder] = {}
 
-    def named(self, medium: Medium) -> Embedder:
+    def named(self, medium: media.Kind) -> Embedder:
         """That of the user's option, or the default.
 
         Raises:

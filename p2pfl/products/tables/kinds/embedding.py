@@ -21,7 +21,6 @@ from p2pfl.products import media
 from p2pfl.products.media import Backbone
 from p2pfl.products.tables.cells import conversion
 from p2pfl.products.tables.cells.editions import Rule
-from p2pfl.products.tables.cells.embedders import Medium
 from p2pfl.products.tables.columns.people import EACH_ROW, People
 from p2pfl.products.tables.columns.table import Kind, name_key
 from p2pfl.products.tables.kinds.protocol import ColumnEncoder, ColumnSpec, ColumnSummary, Fitting
@@ -91,7 +90,7 @@ class Embeddings:
 
 
 def embedder_of(
-    column: conversion.Field, converter: conversion.Converter, medium: Medium
+    column: conversion.Field, converter: conversion.Converter, medium: media.Kind
 ) -> media.Embedder:
     """The backbone that the spec pins for a column; without a spec, the user's.
 
@@ -109,7 +108,7 @@ def embedder_of(
 class _Pinned(Record):
     """The fields of a summary or a spec that name its backbone; see `media.Backbone`."""
 
-    kind: Medium
+    kind: media.Kind
     model: Annotated[str, Field(max_length=100)]
     digest: Annotated[str, Field(max_length=64)]
     dimensions: Annotated[int, Field(ge=1, le=media.WIDTH_MAX)]
@@ -146,7 +145,7 @@ class EmbeddingSummary(_Pinned, ColumnSummary):
         counted: its `tallies`.
     """
 
-    kind: Medium
+    kind: media.Kind
     values: Count = 0
     counted: Annotated[
         dict[Annotated[str, Field(pattern="^[a-z]{1,16}$")], Count], Field(max_length=4)
@@ -194,7 +193,7 @@ class EmbeddingSpec(_Pinned, ColumnSpec):
     column_type: ClassVar[type[Embeddings]]
     summary_type: ClassVar[type[EmbeddingSummary]]
 
-    kind: Medium
+    kind: media.Kind
     scale: Annotated[float, Field(ge=1e-3, le=1e3)] = LENGTH
     optional: bool = False
 

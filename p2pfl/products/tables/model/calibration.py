@@ -13,17 +13,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from typing import Annotated, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
-from pydantic import Field
 
 from p2pfl.products.tables.columns.people import EACH_ROW, People
+from p2pfl.report.figures import Size
 from p2pfl.support.records import CELL_ROWS, Number, Record
 
 type _Floats = NDArray[np.float64]
-_Size = Annotated[Number, Field(ge=0)]
 
 _PRIOR = 2.0
 """The precision of the prior on the factor's logarithm: a factor of 2 is one deviation from 1."""
@@ -48,9 +47,9 @@ class ScaleSums(Record):
     """
 
     gradient: Number
-    curvature: _Size
-    impurity: _Size
-    expected: tuple[_Size, ...]
+    curvature: Size
+    impurity: Size
+    expected: tuple[Size, ...]
     growth: tuple[Number, ...]
     residuals: tuple[Number, ...]
 

@@ -14,6 +14,7 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pfl.products.media.layout import GROUPS_MIN, LARGEST_SHARE
 from p2pfl.products.tables.cells.editions import EDITION, Rule, has_rule
 from p2pfl.products.tables.columns.table import (
     HELD_OUT,
@@ -29,9 +30,6 @@ from p2pfl.support import shell
 from p2pfl.support.readers.grid import quoted
 from p2pfl.support.records import Record
 
-_GROUPS_MIN = 10
-_LARGEST_SHARE = 0.25
-"""Fewer or larger groups than these cannot be split into a fifth and the rest."""
 _CHANCE_TWINS_MAX = 0.25
 """Of a row. With more, equal rows are different cases, as in a table of three flags."""
 _PATTERNS_MIN = 10_000
@@ -225,9 +223,9 @@ def _groups_on_both_sides(table: Table, is_held_out: NDArray[np.bool_]) -> Itera
 
 def _is_usable(groups: Groups, table: Table) -> bool:
     """A feature is not: the spec or the user wants it learnt, and its values are published."""
-    is_even = groups.sizes.max() <= _LARGEST_SHARE * table.rows
+    is_even = groups.sizes.max() <= LARGEST_SHARE * table.rows
     is_feature = name_key(groups.name) in table.features
-    return bool(is_even and len(groups.sizes) >= _GROUPS_MIN and not is_feature)
+    return bool(is_even and len(groups.sizes) >= GROUPS_MIN and not is_feature)
 
 
 def _lists_images(table: Table) -> bool:
@@ -244,7 +242,7 @@ def _are_copies(table: Table) -> bool:
     _, firsts, sizes = np.unique(
         holdout.pattern_hashes(table), return_index=True, return_counts=True
     )
-    if sizes.max() > max(_LARGEST_SHARE * table.rows, _GROUPS_MIN):
+    if sizes.max() > max(LARGEST_SHARE * table.rows, GROUPS_MIN):
         return False
     twins = float(len(firsts))
     sample = firsts[:_SAMPLE_ROWS]

@@ -7,14 +7,13 @@ from collections.abc import Sequence
 
 from p2pfl.errors import ConfigError
 from p2pfl.products import media
+from p2pfl.products.media.sifting import BROKEN_SHARE_MAX
 from p2pfl.products.media.text_files import read_text_file
 from p2pfl.products.tables.cells.options import ReadOptions
 from p2pfl.support.decoding import TextReader
 from p2pfl.support.readers.columns import TextColumn
 from p2pfl.support.readers.grid import Expected
 from p2pfl.support.units import count_text, list_text
-
-_BROKEN_SHARE_MAX = 0.1
 
 
 def read_texts(
@@ -49,7 +48,7 @@ def read_texts(
             )
         kept.append(file)
         texts.append(text)
-    is_too_many = len(broken) > max(1, _BROKEN_SHARE_MAX * len(files)) or not kept
+    is_too_many = len(broken) > max(1, BROKEN_SHARE_MAX * len(files)) or not kept
     if is_too_many and options.label is not None:
         raise ConfigError(
             f"{len(broken):,} of {count_text(len(files), 'text')} cannot be used, at most a tenth "

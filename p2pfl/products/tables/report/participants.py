@@ -17,14 +17,13 @@ from p2pfl.report.content import Report
 from p2pfl.report.estimates import weighted_mean
 from p2pfl.report.figures import FEW, Description, Values
 from p2pfl.report.markup import Content, bullets, note, paragraph, section, table, tag
-from p2pfl.report.notation import amount, names, percent, quoted
+from p2pfl.report.notation import COLUMN_NAMES_MAX, amount, names, percent, quoted
 from p2pfl.support.records import CELL_ROWS
 
 _SITES_SHOWN = 5
 _COLUMNS_SHOWN = 12
 _CLASSES_SHOWN = 10
 _LEVELS_SHOWN = 3
-_NAMES_MAX = 40
 
 _Part = tuple[Values, int]
 """A column at one site, and the rows of that site."""
@@ -241,6 +240,6 @@ def _missing(report: Report, sites: Sequence[Description]) -> str:
         return f"No value is missing{among}. {unlabelled}"
     listed = [f"{name} ({text})" for _, name, text in sorted(gaps, reverse=True)]
     return (
-        f"Values are missing{among} for {names(listed, _NAMES_MAX)}. Such records were kept, and "
+        f"Values are missing{among} for {names(listed, COLUMN_NAMES_MAX)}. Such records were kept, and "
         f"nothing was filled in: the model is told that the value is missing. {unlabelled}"
     )

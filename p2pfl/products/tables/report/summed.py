@@ -18,7 +18,7 @@ from p2pfl.report import results, wording
 from p2pfl.report.content import Report, Run
 from p2pfl.report.estimates import Estimate, Z
 from p2pfl.report.markup import Content, note, paragraph, section, table, tag
-from p2pfl.report.notation import error, names, percent
+from p2pfl.report.notation import COLUMN_NAMES_MAX, error, names, percent
 from p2pfl.report.pooling import Overall
 from p2pfl.report.sites import Site
 from p2pfl.report.verification import Verification
@@ -26,8 +26,6 @@ from p2pfl.report.wording import Alert
 from p2pfl.storage.model_file import SavedModel
 from p2pfl.storage.provenance_text import MODEL_ID, time_text
 from p2pfl.support.units import count_text
-
-_NAMES_MAX = 40
 
 
 def make_report(saved: SavedModel, path: Path, now: float) -> Report:
@@ -173,7 +171,7 @@ def sections(report: Report) -> Iterator[Element | None]:
         paragraph(
             "An additive one: each column adds its own points, whatever the other columns hold, "
             "and the prediction follows from their sum. It reads "
-            f"{names(report.subject.columns, _NAMES_MAX)}."
+            f"{names(report.subject.columns, COLUMN_NAMES_MAX)}."
         ),
     )
 

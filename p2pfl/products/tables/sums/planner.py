@@ -39,10 +39,10 @@ from p2pfl.products.tables.sums.sheet import wrapped
 from p2pfl.products.tables.sums.statistics_sheet import statistics_sheet
 from p2pfl.products.tables.sums.terms import check_terms, column_of, complete_cases
 from p2pfl.products.tables.sums.trained import training_lines
+from p2pfl.report.notation import COLUMN_NAMES_MAX
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import count_text, list_text
 
-_NAMES_MAX = 40
 _COUNT = "the count of rows"
 _HOW_TO_SAVE = "`p2pfl train STATE_DIR --question N --out FILE` writes it to a file."
 
@@ -297,7 +297,7 @@ def _counted(table: Table) -> dict[str, Hashes]:
 
 
 def _names(columns: list[ColumnSpec]) -> str:
-    return list_text([column.name for column in columns], _NAMES_MAX)
+    return list_text([column.name for column in columns], COLUMN_NAMES_MAX)
 
 
 def _finished[T](program: Summing[T], result: Callable[[T], Result]) -> Program:

@@ -10,12 +10,12 @@ from p2pfl.products.tables.sums.cautions import outside_note
 from p2pfl.products.tables.sums.quartiles import Histogram
 from p2pfl.products.tables.sums.sheet import Sheet, study_notes
 from p2pfl.products.tables.sums.statistics import ColumnFigures, Statistics
+from p2pfl.report.notation import COLUMN_NAMES_MAX
 from p2pfl.support.records import CELL_ROWS
 from p2pfl.support.units import and_list, date_text, list_text
 
 _HEADER = ("column", "rows", "share", "missing", "mean", "SD", "25%", "median", "75%")
 _BARS_MAX = 16
-_NAMES_MAX = 40
 _FEW_BINS = 5
 
 
@@ -83,10 +83,10 @@ def _notes(found: Statistics) -> Iterator[str]:
     if label.missing:
         yield f"The {label.missing:,} rows without a value of {label.name} are in no other figure."
     if steps := [f"{one.name} {_steps(one)}" for one in found.columns if one.histogram]:
-        yield f"Quartiles are rounded to multiples of: {list_text(steps, _NAMES_MAX)}."
+        yield f"Quartiles are rounded to multiples of: {list_text(steps, COLUMN_NAMES_MAX)}."
     if rough := [one.name for one in found.columns if _may_be_far_off(one)]:
         yield (
-            f"The quartiles of {list_text(rough, _NAMES_MAX)} lie too close together for that, and "
+            f"The quartiles of {list_text(rough, COLUMN_NAMES_MAX)} lie too close together for that, and "
             "may be far off. Ask again for precise ones."
         )
     if outside := {one.name: one.outside for one in found.columns if one.outside}:

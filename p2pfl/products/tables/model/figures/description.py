@@ -20,10 +20,15 @@ from p2pfl.products.tables.kinds.number import NumberSummary
 from p2pfl.products.tables.kinds.protocol import ColumnSummary
 from p2pfl.products.tables.spec.spec import Spec
 from p2pfl.products.tables.spec.summary import Summary
-from p2pfl.report.figures import DESCRIBED_MAX, FEW, LEVELS_MAX, Description, Values
+from p2pfl.report.figures import (
+    DESCRIBED_MAX,
+    FEW,
+    LEVELS_MAX,
+    NAME_LENGTH_MAX,
+    Description,
+    Values,
+)
 from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
-
-_LEVEL_MAX = 60
 
 
 def describe_rows(summary: Summary, spec: Spec, table: Table) -> Description | None:
@@ -81,7 +86,7 @@ def _values(column: ColumnSummary, rows: int, cells: Column | None, people: Peop
             others = min(others, people.count(is_other) or others)
         if 0 < others < CELL_ROWS or missing == FEW:
             levels = levels[:-1]  # or the few other rows could be counted
-        return Values(missing=missing, levels={name[:_LEVEL_MAX]: n for name, n in levels})
+        return Values(missing=missing, levels={name[:NAME_LENGTH_MAX]: n for name, n in levels})
     if not (isinstance(column, NumberSummary) and column.groups):
         return Values(missing=missing)
     if isinstance(column, DateSummary):

@@ -23,6 +23,7 @@ from p2pfl.products.tables.model.site import Examples
 from p2pfl.products.tables.spec.spec import NumberLabel, Spec
 from p2pfl.report import figures as records
 from p2pfl.report.figures import (
+    NAME_LENGTH_MAX,
     Band,
     Cell,
     Confusion,
@@ -37,7 +38,6 @@ from p2pfl.support.records import CELL_ROWS, NUMBER_MAX
 THRESHOLDS = (0.5, 0.2, 0.1, 0.05, 0.02, 0.01, 0.8, 0.3, 0.005, 0.002, 0.001, 0.9, 0.7)
 """Probabilities at which all sites begin a cell if they can, so that their counts add up."""
 _PARTS = 20
-_LEVEL_MAX = 60
 
 
 def measure(
@@ -160,7 +160,7 @@ def _subgroups(
             if at in by_class:
                 group = _with_classes(group, truth[rows], predicted[rows, 1])
             groups.append(group)
-        yield Subgroups(column=column.name[:_LEVEL_MAX], groups=tuple(groups))
+        yield Subgroups(column=column.name[:NAME_LENGTH_MAX], groups=tuple(groups))
 
 
 def _divisible(partition: Partition, kept: Sequence[int], examples: Examples) -> list[int]:
@@ -198,7 +198,7 @@ def _subgroup(
     if len(spec.classes) == 2:
         means |= {"true": truth, "predicted": predicted[:, 1]}
     figures = {name: _rounded(values.mean(), _digits(spec)) for name, values in means.items()}
-    return Subgroup(level=level[:_LEVEL_MAX], rows=len(truth), **figures)
+    return Subgroup(level=level[:NAME_LENGTH_MAX], rows=len(truth), **figures)
 
 
 def _digits(spec: Spec) -> int:
