@@ -181,10 +181,16 @@ class Scores:
             figures[name] = sum(value * (count / rows) for value, count in blocks)
         finite = {name: float(value) for name, value in figures.items() if math.isfinite(value)}
         accuracy = finite.pop("accuracy", None)
-        found = Evaluation(loss, accuracy, int(sums["rows"]), finite, self._fault)
         monitor = self._task.monitor
-        found = replace(
-            found, monitor=monitor, blocks=self._blocks, accuracy_blocks=self._accuracy_blocks
+        found = Evaluation(
+            loss,
+            accuracy,
+            int(sums["rows"]),
+            finite,
+            self._fault,
+            monitor=monitor,
+            blocks=self._blocks,
+            accuracy_blocks=self._accuracy_blocks,
         )
         if monitor and not self._fault and monitor[0] not in ("loss", *figures):
             known = list_text(["loss", *figures], 10)

@@ -21,7 +21,7 @@ import numpy as np
 
 from p2pfl.errors import ConfigError, StateError
 from p2pfl.learning.pytorch.arrays import from_arrays
-from p2pfl.learning.pytorch.published import cached_revisions, digest_of, load_published
+from p2pfl.learning.pytorch.published import base_of, cached_revisions, digest_of, load_published
 from p2pfl.learning.pytorch.tensors import named_layers, unwrapped_prefixes
 from p2pfl.learning.pytorch.weights import FROZEN_BYTES_MAX
 from p2pfl.learning.user_code import user_errors
@@ -89,11 +89,6 @@ class Blueprint:
         except TypeError:  # an adapter's option is an object
             return {}
         return {BLUEPRINT: blueprint, **self._processor}
-
-
-def base_of(model: Any) -> Any:
-    """Return the model of transformers that peft has wrapped, or else the model itself."""
-    return model.get_base_model() if hasattr(type(model), "get_base_model") else model
 
 
 def has_adapters(model: Any) -> bool:

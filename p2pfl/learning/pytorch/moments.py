@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import nullcontext
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -41,7 +42,7 @@ class Moments:
     def __init__(self) -> None:
         self.is_stale = False
         self._is_wanted = True
-        self._has_warned = False
+        self._warn_once = cache(log.warning)
         self._arrays: State = {}
         self._viewed: object = None
 
@@ -72,13 +73,11 @@ class Moments:
     def _give_up(self, optimizer: Any) -> None:
         """Restored as floats, quantized moments would take the memory that they are to save."""
         self._arrays, self._viewed, self.is_stale = {}, None, False
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "the moments of %s are quantized, so they are neither shared nor saved; to keep "
-                "them over a restart, save the optimizer yourself",
-                type(optimizer).__name__,
-            )
+        self._warn_once(
+            "the moments of %s are quantized, so they are neither shared nor saved; to keep "
+            "them over a restart, save the optimizer yourself",
+            type(optimizer).__name__,
+        )
 
     def read(self) -> State:
         """The captured moments; any thread may call it. The next `capture` renews a copy."""

@@ -91,12 +91,16 @@ def is_published(base: Any) -> bool:
     )
 
 
+def base_of(model: Any) -> Any:
+    """Return the model of transformers that peft has wrapped, or else the model itself."""
+    return model.get_base_model() if hasattr(type(model), "get_base_model") else model
+
+
 def without_adapters(model: Any) -> Any:
     """Return the base of a model with adapters, which is unusable afterwards."""
     if hasattr(model, "unload"):
         return model.unload()
-    if hasattr(type(model), "get_base_model"):  # a learnt prompt leaves the layers as they are
-        model = model.get_base_model()
+    model = base_of(model)  # a learnt prompt leaves the layers as they are
     with torch.device("meta"):
         plain = type(model)(model.config)
     weights = _plain_weights(model)

@@ -265,12 +265,22 @@ def prepare(
     if task.scaling_in_use is not None:
         facts |= task.scaling_in_use.facts()
     revealing = partial(_revealing_names, task, schema, preprocessing)
-    parts = Prepared(task, start, model, train, test, schema, facts, ids, revealing)
     # without rows nothing tells whether both functions draw one split, which must then be the same
     repeats_draws |= is_empty(train)
     of_test_data = task.generators if repeats_draws else after_train
-    return replace(
-        parts, generators=generators, repeats_draws=repeats_draws, test_generators=of_test_data
+    return Prepared(
+        task,
+        start,
+        model,
+        train,
+        test,
+        schema,
+        facts,
+        ids,
+        revealing,
+        generators=generators,
+        repeats_draws=repeats_draws,
+        test_generators=of_test_data,
     )
 
 
@@ -283,8 +293,16 @@ def prepare_without_data(task: Task, swarm: str, schema: Schema) -> Prepared:
         facts = schema.facts(setting_value(task.preprocessing))
     if task.scaling_in_use is not None:
         facts |= task.scaling_in_use.facts()
-    parts = Prepared(task, swarm_seed(swarm), None, NO_SAMPLES, NO_SAMPLES, schema, facts)
-    parts = replace(parts, generators=task.generators)
+    parts = Prepared(
+        task,
+        swarm_seed(swarm),
+        None,
+        NO_SAMPLES,
+        NO_SAMPLES,
+        schema,
+        facts,
+        generators=task.generators,
+    )
     return replace(parts, model=parts.new_model())
 
 

@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING, Any
 from p2pfl.errors import ConfigError
 from p2pfl.learning.pytorch.blueprint import (
     active_adapters,
-    base_of,
     has_adapters,
     rebuild,
     revisions_of,
@@ -28,6 +27,7 @@ from p2pfl.learning.pytorch.blueprint import (
 )
 from p2pfl.learning.pytorch.published import (
     UNAVAILABLE,
+    base_of,
     cached_revisions,
     is_published,
     without_adapters,

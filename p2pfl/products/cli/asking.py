@@ -27,11 +27,6 @@ if TYPE_CHECKING:
 _POLL_S = 0.2
 
 
-def is_roster_node(state_dir: Path) -> bool:
-    """Whether this is the state directory of a node that was last started with `--roster`."""
-    return state_dir.is_dir() and has_roster(state_dir)
-
-
 def folder_of(state_dir: Path) -> QuestionsFolder:
     """The questions of a roster node.
 

@@ -99,12 +99,12 @@ def stats(
     """
     from p2pfl.cli.device_stats import comparison, comparison_lines, has_task
     from p2pfl.cli.resolve import as_path, state_dir_of
-    from p2pfl.products.cli.asking import is_roster_node
+    from p2pfl.storage.protection import has_roster
 
     if which is None and keys["cert"] is None and keys["state_dir"] is not None:
         which = as_path(keys["state_dir"])
     state_dir = None if which is None else state_dir_of(which, swarm)
-    is_roster = state_dir is not None and is_roster_node(state_dir)
+    is_roster = state_dir is not None and state_dir.is_dir() and has_roster(state_dir)
     of_tables = columns or is_whole or mistakes or number is not None or out or as_tsv
     of_task = task or steps or model or allow_code
     if state_dir is not None and not (is_roster or of_tables) and has_task(state_dir):

@@ -254,12 +254,11 @@ def predictor_of(saved: SavedModel, path: Path, embedders: Embedders | None = No
         options = read_options(from_mapping(reading, TableConfig))
         # the spec has settled the kinds of the columns, so editions differ only in their media
         is_old = bool(spec.backbones) and _has_old_media(saved)
-        options = replace(options, edition=OF_0_4 if is_old else EDITION)
         spelling = dict(unpack_json(arrays[SPELLING])) if SPELLING in arrays else {}
         proven = from_mapping(spelling, TableConfig)
         units = dict(unpack_json(arrays[UNITS])) if UNITS in arrays else {}
         trained = Trained(decimal=proven.decimal, dates=proven.dates, units=units)
-        options = replace(options, trained=trained)
+        options = replace(options, edition=OF_0_4 if is_old else EDITION, trained=trained)
     except (ValueError, TypeError, RecursionError) as error:
         raise StateError(f"{path} is damaged: {error}") from None
     if not is_finite(weights):

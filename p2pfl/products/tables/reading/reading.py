@@ -179,10 +179,6 @@ def _read_source(
     """The cells, and the options with what the source itself says."""
     if _is_images(source):
         return read_folder(Path(source), expected, options, kinds)
-    return _read_grid(source, expected, options), options
-
-
-def _read_grid(source: Any, expected: Expected, options: ReadOptions) -> Grid:
     if isinstance(source, str | os.PathLike):
         grid = read_file(Path(source), expected, options)
     elif isinstance(source, io.BytesIO):
@@ -194,7 +190,7 @@ def _read_grid(source: Any, expected: Expected, options: ReadOptions) -> Grid:
         raise ConfigError("it has no data rows")
     if options.is_private and not (options.encoding or (grid.encoding or "utf").startswith("utf")):
         raise ConfigError(f"it seems not to be UTF-8; {PRIVATE_HINT} --encoding {grid.encoding}")
-    return grid
+    return grid, options
 
 
 def _is_padding(grid: Grid, index: int) -> bool:

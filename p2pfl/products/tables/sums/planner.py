@@ -222,7 +222,7 @@ def _train(arguments: Train, site: Site, spec: Spec, roster: Roster, study: str)
 
     def result(trained: training.Trained) -> Result:
         if study:
-            trained = replace(trained, training=trained.training.of_study(study))
+            trained = replace(trained, training=trained.training.with_covering_id(study))
         values = trained.training.model_dump(mode="json")
         entries = {READING: reading, **media_entry(site, spec)}
         if not is_private:

@@ -96,8 +96,8 @@ class Training(Record):
     scores: Scores | None = None
     noised_score: NoisedScore | None = None
 
-    def of_study(self, study: str) -> Training:
-        """Return the same as a result of this study, with an id that covers that."""
+    def with_covering_id(self, study: str = "") -> Training:
+        """Return the same as a result of this study, if any, with an id that covers all."""
         named = self.model_copy(update={"study": study})
         return named.model_copy(update={"model_id": covering_id(named.model_dump_json())})
 

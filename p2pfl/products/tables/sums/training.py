@@ -29,7 +29,7 @@ from p2pfl.products.tables.sums.descent import Descent, descend
 from p2pfl.products.tables.sums.private_descent import Noise, descend_privately
 from p2pfl.products.tables.sums.scoring import exact_scores, noised_score
 from p2pfl.products.tables.sums.totals import Scale, require_room, require_sites, summed, too_large
-from p2pfl.products.tables.sums.trained import ID_DIGITS, Privacy, Training, covering_id
+from p2pfl.products.tables.sums.trained import ID_DIGITS, Privacy, Training
 from p2pfl.storage import privacy_mark
 from p2pfl.storage.provenance_text import MODEL_ID
 
@@ -168,6 +168,4 @@ def _trained(network: Network, descent: Descent, roster: Roster, **more: Any) ->
         has_converged=descent.has_converged,
         **more,
     )
-    model_id = covering_id(training.model_dump_json())
-    training = training.model_copy(update={"model_id": model_id})
-    return Trained(network, weights, training)
+    return Trained(network, weights, training.with_covering_id())
