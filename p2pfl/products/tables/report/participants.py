@@ -240,6 +240,7 @@ def _missing(report: Report, sites: Sequence[Description]) -> str:
         return f"No value is missing{among}. {unlabelled}"
     listed = [f"{name} ({text})" for _, name, text in sorted(gaps, reverse=True)]
     return (
-        f"Values are missing{among} for {names(listed, COLUMN_NAMES_MAX)}. Such records were kept, and "
-        f"nothing was filled in: the model is told that the value is missing. {unlabelled}"
+        f"Values are missing{among} for {names(listed, COLUMN_NAMES_MAX)}. Such records were "
+        "kept, and nothing was filled in: the model is told that the value is missing. "
+        f"{unlabelled}"
     )

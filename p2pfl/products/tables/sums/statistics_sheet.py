@@ -86,8 +86,8 @@ def _notes(found: Statistics) -> Iterator[str]:
         yield f"Quartiles are rounded to multiples of: {list_text(steps, COLUMN_NAMES_MAX)}."
     if rough := [one.name for one in found.columns if _may_be_far_off(one)]:
         yield (
-            f"The quartiles of {list_text(rough, COLUMN_NAMES_MAX)} lie too close together for that, and "
-            "may be far off. Ask again for precise ones."
+            f"The quartiles of {list_text(rough, COLUMN_NAMES_MAX)} lie too close together for "
+            "that, and may be far off. Ask again for precise ones."
         )
     if outside := {one.name: one.outside for one in found.columns if one.outside}:
         yield outside_note(outside)
