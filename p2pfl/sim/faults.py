@@ -69,27 +69,10 @@ class Links:
             return ()
         return [link for link in self._open if source in link.sources and target in link.targets]
 
-    def is_cut(self, source: str, target: str) -> bool:
-        """Whether messages from `source` to `target` are dropped."""
-        return any(link.is_cut for link in self.between(source, target))
-
     def open(self, link: Link) -> Link:
         """Activate an override until `repair` is called."""
         self._open.append(link)
         return link
-
-    def cut(self, sources: Iterable[str], targets: Iterable[str]) -> Link:
-        """Drop all messages from `sources` to `targets`."""
-        return self.open(Link(frozenset(sources), frozenset(targets), is_cut=True))
-
-    def partition(self, *islands: Iterable[str]) -> list[Link]:
-        """Cut all links between the groups, and return them for `repair`."""
-        sets = [frozenset(island) for island in islands]
-        return [self.cut(a, b) for a in sets for b in sets if a is not b]
-
-    def hold(self, sources: Iterable[str], targets: Iterable[str]) -> Link:
-        """Queue messages from `sources` to `targets` until `repair` releases them."""
-        return self.open(Link(frozenset(sources), frozenset(targets), held=[]))
 
     def repair(self, *links: Link) -> None:
         """Remove overrides and release the messages that they held."""

@@ -16,6 +16,7 @@ from p2pfl.sim.host import SimSigner
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.meetings import Meeter, mean_of
 from tests.loop.programs import Loops
+from tests.sim import link_faults
 from tests.tiers import extended_case
 
 
@@ -137,7 +138,7 @@ def test_a_revoked_member_adds_nothing_through_a_newcomer(monkeypatch):
 
     def start_newcomer():
         links = loops.world.network.links  # so it hears of the revocation after it has met b
-        slow = links.hold([loops.host("a").address], [loops.host("c", 0.1).address])
+        slow = link_faults.hold(links, [loops.host("a").address], [loops.host("c", 0.1).address])
         loops.world.loop.call_later(1, links.repair, slow)
         started.set()
 

@@ -15,6 +15,7 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.network import Network
 from tests.loop.epochs import have_one_result, play
 from tests.loop.programs import Loops, join
+from tests.sim import link_faults
 
 pytestmark = pytest.mark.slow
 extended = pytest.mark.extended
@@ -141,7 +142,7 @@ def test_all_members_train_throughout_under_a_topology(topology):
 def test_a_third_member_passes_updates_on_while_a_link_fails_one_way():
     loops, scripts = crowd(3, steps=100, step_s=0.1)
     first, _, last = (host.address for host in loops.world.hosts)
-    loops.world.loop.call_at(2, loops.world.network.links.cut, [last], [first])
+    loops.world.loop.call_at(2, link_faults.cut, loops.world.network.links, [last], [first])
     play(loops, *scripts)
     assert have_one_result(*scripts)
     assert min(one.steps for one in scripts) > 85

@@ -12,6 +12,7 @@ from p2pfl.epochs.rules.plan.seats import Seat
 from p2pfl.epochs.rules.plan.shortfall import missed_after
 from tests.loop.epochs import Script, have_one_result, play
 from tests.loop.programs import Loops
+from tests.sim import link_faults
 
 
 def missed_by(script):
@@ -64,7 +65,9 @@ def test_short_absences_add_up(crashes, missed):
 def test_both_sides_of_a_split_have_missed_the_other():
     loops, a, b = pair(0.3)
     links = loops.world.network.links
-    loops.world.loop.call_at(2, links.partition, *([one.address] for one in loops.world.hosts))
+    loops.world.loop.call_at(
+        2, link_faults.partition, links, *([one.address] for one in loops.world.hosts)
+    )
     loops.world.loop.call_at(11, lambda: links.repair(*links))
     play(loops, a, b)
     assert have_one_result(a, b)

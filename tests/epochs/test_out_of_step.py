@@ -7,6 +7,7 @@ import pytest
 from p2pfl.sim.threads import sleep
 from tests.loop.epochs import Script, have_one_result, play
 from tests.loop.programs import Loops
+from tests.sim import link_faults
 
 pytestmark = pytest.mark.slow
 
@@ -21,7 +22,7 @@ def test_a_member_that_has_finished_alone_leaves_the_others_their_run(restarts, 
     a, b = (Script(name, 10, 5, wait_for=2) for name in "ab")
     c = Script("c", 10, 5, options={"checkpoint_every_s": 1.0})
     links = loops.world.network.links
-    links.partition([one.address for one in pair], [fast.address])
+    link_faults.partition(links, [one.address for one in pair], [fast.address])
 
     def validates_slowly(swarm, epoch):
         if swarm.progress == 1:

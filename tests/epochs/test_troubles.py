@@ -11,6 +11,7 @@ from p2pfl.sim.threads import sleep
 from tests.loop.digits import SIZE, Digits, loss_of
 from tests.loop.epochs import Script, add_host, have_one_result, play
 from tests.loop.programs import Loops
+from tests.sim import link_faults
 from tests.sim.backups import backup_of, forget_identity, restore_backup
 from tests.sim.troubles import lose_large_messages
 from tests.tiers import extended_case
@@ -167,7 +168,7 @@ def test_the_notes_of_a_meeting_in_a_short_split_cost_no_whole_model(caplog):
     loops, *hosts = world_of("abc", 0.35)
     scripts = [Digits(name, 3, count=4, after_epoch=validate) for name in "abc"]
     links, addresses = loops.world.network.links, [one.address for one in hosts]
-    loops.world.loop.call_at(8, links.partition, addresses[:2], addresses[2:])
+    loops.world.loop.call_at(8, link_faults.partition, links, addresses[:2], addresses[2:])
     loops.world.loop.call_at(16, lambda: links.repair(*links))
     play(loops, *scripts)
     assert have_one_result(*scripts)
@@ -225,7 +226,7 @@ def test_a_member_that_has_given_up_does_not_end_the_run_of_the_others():
 
     c.after_epoch = saves_slowly
     sides = [one.address for one in hosts[:2]], [hosts[2].address]
-    loops.world.loop.call_at(3, links.partition, *sides)
+    loops.world.loop.call_at(3, link_faults.partition, links, *sides)
     play(loops, a, b, c)
     assert not list(links)
     assert have_one_result(a, b, is_partial=True)

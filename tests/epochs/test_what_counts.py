@@ -12,6 +12,7 @@ import pytest
 from p2pfl.errors import PartialResultError
 from p2pfl.sim.threads import sleep
 from tests.loop.programs import Loops, forget_earlier_joins, join
+from tests.sim import link_faults
 from tests.tiers import slow_cases
 
 STEPS = 40
@@ -125,7 +126,7 @@ def test_a_member_that_takes_the_others_model_adds_nothing_of_its_old_one():
             group.create_task(loops.run("b", partial(member, "b", until_replaced)))
             await asyncio.sleep(2)
             faults = loops.world.network.links
-            links = faults.partition(*([host.address] for host in loops.world.hosts))
+            links = link_faults.partition(faults, *([host.address] for host in loops.world.hosts))
             await asyncio.sleep(11)
             faults.repair(*links)
         return a.result()

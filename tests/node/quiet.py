@@ -6,6 +6,7 @@ import numpy as np
 
 from p2pfl.core.events import Exchanged
 from tests.node.swarm import NAMES
+from tests.sim import link_faults
 
 
 async def quiet_nodes(swarm, count=2, size=4, **config):
@@ -27,4 +28,6 @@ def outcomes(swarm, name):
 
 def cut(swarm, source, target):
     """Drop the messages in one direction; returns the link to repair."""
-    return swarm.network.links.cut([source.transport.address], [target.transport.address])
+    return link_faults.cut(
+        swarm.network.links, [source.transport.address], [target.transport.address]
+    )

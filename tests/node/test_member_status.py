@@ -12,6 +12,7 @@ from p2pfl.sim.world import World
 from tests.absence.test_absences import MODEL, X, Y, learner_of
 from tests.node.sites import false_alarms, start_host, start_sites
 from tests.node.swarm import virtual
+from tests.sim import link_faults
 
 TODAY = 1.8e9
 
@@ -64,7 +65,7 @@ async def test_a_site_behind_a_relay_was_heard_until_it_stopped(swarm, has_left)
     anna, boris, _ = start_sites(swarm)
     await asyncio.sleep(90)
     if not has_left:
-        swarm.network.links.cut({boris.transport.address}, swarm.addresses())
+        link_faults.cut(swarm.network.links, {boris.transport.address}, swarm.addresses())
     await swarm.stop("b2")
     await asyncio.sleep(60)
     status = describe(anna)

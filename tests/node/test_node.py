@@ -14,6 +14,7 @@ from p2pfl.lan.addresses import StaticPeers
 from p2pfl.ports import Checkpoint, PeerAnnouncement
 from p2pfl.sim.network import MemoryDiscovery
 from tests.node.swarm import FAST, NAMES, TARGET, Quadratic, Swarm, targets, virtual
+from tests.sim import link_faults
 
 
 @pytest.mark.extended
@@ -253,7 +254,7 @@ async def test_a_leave_is_noticed_at_once_and_a_crash_within_seconds(swarm: Swar
     await asyncio.sleep(1.5)
     assert "000000a1" not in members.live()
     dead = swarm.nodes["b2"].transport.address
-    swarm.network.links.partition([dead], swarm.addresses() - {dead})
+    link_faults.partition(swarm.network.links, [dead], swarm.addresses() - {dead})
     await asyncio.sleep(30)
     assert "000000b2" not in members.live()
     changes = [e for e in swarm.memories["f6"].of(MemberChanged) if e.peer == "000000b2"]
@@ -268,7 +269,7 @@ async def test_two_partitions_keep_training_and_converge_after_the_repair(swarm:
         swarm.start(name, Quadratic(target, 0.02), train={"steps_max": 5})
     await asyncio.sleep(5)
     addresses = [swarm.nodes[name].transport.address for name in NAMES]
-    cuts = swarm.network.links.partition(addresses[:3], addresses[3:])
+    cuts = link_faults.partition(swarm.network.links, addresses[:3], addresses[3:])
     before = [node.progress.cycles for node in swarm.nodes.values()]
     await asyncio.sleep(30)
     after = [node.progress.cycles for node in swarm.nodes.values()]

@@ -26,6 +26,7 @@ from p2pfl.sim.host import Presence
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import EPOCH_S, World
 from p2pfl.storage.restore import restore
+from tests.sim import link_faults
 from tests.sim.backups import backup_of, forget_identity, restore_backup
 from tests.sim.fleet_checks import LOOK_EVERY_S, Checks, Memory, Ruling
 from tests.sim.fleet_kinds import LOOPS, PRIVACY, RELAY, TABLE, LoopProgram, kinds_of, program_of
@@ -245,7 +246,7 @@ class Fleet:
         inside = [addresses[place] for place in side]
         outside = [address for address in addresses if address not in inside]
         self._tell(f"the network splits {side} off")
-        self._cuts = self.world.network.links.partition(inside, outside)
+        self._cuts = link_faults.partition(self.world.network.links, inside, outside)
 
     def _mend_network(self):
         self.world.network.links.repair(*self._cuts)

@@ -28,7 +28,7 @@ from p2pfl.lan.credentials.keys import SwarmKey
 from p2pfl.sim.host import Presence
 from p2pfl.sim.threads import in_thread
 from tests.fuzz.feeding import scratch
-from tests.sim import fleet_fuzz
+from tests.sim import fleet_fuzz, link_faults
 from tests.sim.backups import forget_identity
 from tests.sim.fleet_fuzz import CALM, Fleet, shrunk
 from tests.sim.fleet_kinds import LOADING, LOOPS, RELAY, kinds_of
@@ -418,7 +418,8 @@ class KeyedFleet(Fleet):
         await self.split()
         if not (able := self._able()):
             return
-        first, is_cut = pick(self.rng, able), self.world.network.links.is_cut
+        first = pick(self.rng, able)
+        is_cut = partial(link_faults.is_cut, self.world.network.links)
         await self._lock_out_at(first)
         if self.rng.random() < 0.3:
             await self.join()

@@ -46,6 +46,7 @@ from p2pfl.sim.host import at_once
 from p2pfl.sim.network import CONNECT_S, Network
 from p2pfl.sim.threads import wait
 from p2pfl.sim.world import World
+from tests.sim import link_faults
 from tests.sim.mishaps import pick
 
 END = ContextVar("END")
@@ -343,7 +344,7 @@ class KeyedWorld(World):
             for host, end in self.ends.items()
             if host.node and end.credentials.swarm_key != listener.credentials.swarm_key
             if end.wire.site == here.site and not end.wire.is_asleep
-            if not self.network.links.is_cut(host.address, here.address)
+            if not link_faults.is_cut(self.network.links, host.address, here.address)
         ]
 
     @contextmanager

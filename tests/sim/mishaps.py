@@ -9,6 +9,7 @@ import numpy as np
 from p2pfl.core.results.listing import MODELS_MAX
 from p2pfl.errors import ConfigError
 from p2pfl.sim.faults import Conditions
+from tests.sim import link_faults
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +126,7 @@ class Mishaps:
 
     def cut_off(self, host):
         others = [other.address for other in self._world.hosts if other is not host]
-        self._world.network.links.partition([host.address], others)
+        link_faults.partition(self._world.network.links, [host.address], others)
 
     def fill_disk(self, host):
         host.disk.is_full = True

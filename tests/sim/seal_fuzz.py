@@ -28,6 +28,7 @@ from p2pfl.results.seals.rules.phases import Phase
 from p2pfl.sim.faults import Conditions
 from p2pfl.sim.program import Program
 from p2pfl.sim.world import World
+from tests.sim import link_faults
 from tests.sim.seal_checks import Checks, stored_seal
 from tests.sim.seal_sites import SIZE, SPECS, Follower, Site, host_learner
 
@@ -348,7 +349,7 @@ class Search:
     async def _cut_off(self, addresses, seconds):
         self._tell(f"{addresses} are cut off for {seconds:.1f} s")
         others = [host.address for host in self.hosts if host.address not in addresses]
-        links = self.world.network.links.partition(addresses, others)
+        links = link_faults.partition(self.world.network.links, addresses, others)
         await asyncio.sleep(seconds)
         self.world.network.links.repair(*links)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from p2pfl.sim.faults import Link, Links
+from tests.sim import link_faults
 
 
 def link(**changes: object) -> Link:
@@ -13,7 +14,7 @@ def link(**changes: object) -> Link:
 
 def test_a_link_has_a_direction() -> None:
     links = Links()
-    cut = links.cut(["a"], ["b", "c"])
+    cut = link_faults.cut(links, ["a"], ["b", "c"])
     assert list(links.between("a", "c")) == [cut]
     assert list(links.between("c", "a")) == []
     assert list(links.between("b", "c")) == []
@@ -21,7 +22,7 @@ def test_a_link_has_a_direction() -> None:
 
 def test_partitions_are_cut_both_ways_and_not_within() -> None:
     links = Links()
-    cuts = links.partition(["a", "b"], ["c"], ["d"])
+    cuts = link_faults.partition(links, ["a", "b"], ["c"], ["d"])
     assert len(cuts) == 6
     for source, target in ("ac", "ca", "bd", "db", "cd", "dc"):
         assert [found.is_cut for found in links.between(source, target)] == [True]
@@ -32,7 +33,7 @@ def test_partitions_are_cut_both_ways_and_not_within() -> None:
 
 def test_repairing_one_fault_leaves_the_other_that_looks_the_same() -> None:
     links = Links()
-    first, second = links.cut(["a"], ["b"]), links.cut(["a"], ["b"])
+    first, second = link_faults.cut(links, ["a"], ["b"]), link_faults.cut(links, ["a"], ["b"])
     links.repair(first)
     assert list(links.between("a", "b")) == [second]
 
@@ -45,7 +46,7 @@ def test_overrides_of_one_pair_are_listed_in_order() -> None:
 
 def test_repairing_a_link_twice_is_an_error() -> None:
     links = Links()
-    cut = links.cut(["a"], ["b"])
+    cut = link_faults.cut(links, ["a"], ["b"])
     links.repair(cut)
     with pytest.raises(ValueError, match="not in list"):
         links.repair(cut)

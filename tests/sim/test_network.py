@@ -33,6 +33,7 @@ from p2pfl.sim.faults import Conditions
 from p2pfl.sim.loop import HostContext, VirtualLoop, run
 from p2pfl.sim.network import FORWARD_S, LATE_LATENCIES, MemoryTransport, Network
 from tests.node.swarm import in_virtual_time
+from tests.sim import link_faults
 
 A, B, C = "10.0.0.1:1", "10.0.0.2:1", "10.0.0.3:1"
 SIZE = 100
@@ -374,14 +375,14 @@ async def test_a_sleeping_host_loses_messages_and_a_paused_one_gets_them_late(
 
 @on_network
 async def test_a_one_way_cut_delivers_the_request_and_drops_the_reply(net: Net) -> None:
-    net.network.links.cut([B], [A])
+    link_faults.cut(net.network.links, [B], [A])
     assert await net.lost()
     assert len(net.b.received) == 1
 
 
 @on_network(latency_s=0.01)
 async def test_held_messages_wait_and_then_all_arrive_in_order(net: Net) -> None:
-    held = net.network.links.hold([A], [B])
+    held = link_faults.hold(net.network.links, [A], [B])
     loop = asyncio.get_running_loop()
     loop.call_later(5.0, net.network.links.repair, held)
     replies = await net.many(10)
@@ -405,7 +406,7 @@ async def test_a_relay_forwards_the_probe_and_its_reply(net: Net) -> None:
 @on_network(latency_s=0.01)
 async def test_a_relay_reports_a_timeout_as_unreachable(net: Net) -> None:
     net.b.forwards_to = C
-    net.network.links.cut([B], [C])
+    link_faults.cut(net.network.links, [B], [C])
     began = now()
     reply = await net.send(Probe("cccccccc"))
     assert isinstance(reply.body, Refused)

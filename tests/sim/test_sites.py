@@ -9,6 +9,7 @@ from p2pfl.core.events import Cycle, Stopped
 from p2pfl.lan.credentials.invitation import Invitation
 from p2pfl.products.tables.spec.spec_file import spec_of_model
 from tests.products.tables.made_up import patients
+from tests.sim import link_faults
 from tests.sim.sites import Sites, until
 
 pytestmark = pytest.mark.slow
@@ -144,7 +145,7 @@ def test_a_second_host_follows_the_spec_of_a_site_that_it_has_only_heard_of(site
         sites.invite(second, Invitation("default", before.digest, before.size))
         sites.start(second)
         await until(lambda: second.node.state.age)
-        sites.world.network.links.partition([west.address], [second.address])
+        link_faults.partition(sites.world.network.links, [west.address], [second.address])
         sites.start(west)
         await until(sites.have_mixed)
         assert second.node.layout.digest != before.digest
@@ -185,7 +186,7 @@ def test_a_slow_site_finds_a_host_that_has_taken_the_model_of_another_meanwhile(
     async def script():
         sites.start(slow, host)
         await asyncio.sleep(0.3)  # the host is telling the slow site that it has no model
-        lost = sites.world.network.links.cut([slow.address], [host.address])
+        lost = link_faults.cut(sites.world.network.links, [slow.address], [host.address])
         sites.start(quick)
         await asyncio.sleep(12)
         sites.world.network.links.repair(lost)

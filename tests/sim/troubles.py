@@ -3,6 +3,7 @@
 import asyncio
 
 from p2pfl.sim.faults import Conditions, Link
+from tests.sim import link_faults
 from tests.sim.backups import backup_of, restore_backup
 from tests.sim.mishaps import Mishaps, pick
 
@@ -125,7 +126,9 @@ class Troubles(Mishaps):
 
     def split(self, host):
         addresses = self._rng.permutation([one.address for one in self._world.hosts]).tolist()
-        self._links[host] += self._world.network.links.partition(addresses[::2], addresses[1::2])
+        self._links[host] += link_faults.partition(
+            self._world.network.links, addresses[::2], addresses[1::2]
+        )
 
     def cut_one_way(self, host):
         self._open(host, Link(*self._sides(host), is_cut=True))

@@ -8,6 +8,7 @@ import pytest
 from p2pfl.gossip.rules.exchange.catch_up import FIRST_VALUES
 from p2pfl.ports import Update
 from tests.node.swarm import NAMES, Quadratic, Swarm, virtual
+from tests.sim import link_faults
 
 pytestmark = pytest.mark.slow
 PLAIN = {"momentum": 0.0, "cycle_min_s": 0.2, "weighting": "rows"}
@@ -68,7 +69,7 @@ async def test_a_healed_split_keeps_what_a_five_times_slower_side_has_learnt(swa
     ]
     await asyncio.sleep(3)
     addresses = [node.transport.address for node in nodes]
-    cut = swarm.network.links.partition(addresses[:2], addresses[2:])
+    cut = link_faults.partition(swarm.network.links, addresses[:2], addresses[2:])
     await asyncio.sleep(10)
     steps[:] = 0
     await asyncio.sleep(1)

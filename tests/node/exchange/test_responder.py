@@ -28,6 +28,7 @@ from p2pfl.ports import HandlerResult, Relay, Response
 from tests.core.world import make_request
 from tests.node.quiet import quiet_nodes
 from tests.node.swarm import Quadratic, Swarm, virtual
+from tests.sim import link_faults
 
 IDLE = Quadratic(np.zeros(4, np.float32))
 ATTACKER, UNVERIFIED = "f" * 8, "9" * 8
@@ -78,7 +79,7 @@ async def test_indirect_probes_prevent_suspicion_over_one_broken_link(
     nodes = swarm.start_all(4, IDLE, membership={"indirect_probes": probes})
     await asyncio.sleep(5)
     first, last = (node.transport.address for node in (nodes[0], nodes[-1]))
-    swarm.network.links.partition([first], [last])
+    link_faults.partition(swarm.network.links, [first], [last])
     await asyncio.sleep(60)
     changes = [e for memory in swarm.memories.values() for e in memory.of(MemberChanged)]
     assert any(change.status == "suspect" for change in changes) == (probes == 0)

@@ -16,6 +16,7 @@ from p2pfl.node.peers.documents import keep_documents
 from p2pfl.ports import PeerAnnouncement
 from p2pfl.storage.documents_file import DOCUMENTS, load_documents, save_documents
 from tests.node.swarm import TARGET, ManualDiscovery, Quadratic, TransportProxy, virtual
+from tests.sim import link_faults
 
 LARGE = np.random.default_rng(0).bytes(200_000)
 
@@ -70,7 +71,7 @@ async def test_documents_cross_layouts_but_not_swarms(swarm):
 async def test_a_node_that_cannot_connect_relays_between_two_that_reach_only_it(swarm):
     host = start(swarm, "a1", "none", can_connect=False, discovery=ManualDiscovery())
     sites = [start(swarm, name, name, discovery=dialling(host)) for name in ("b2", "c3")]
-    swarm.network.links.partition(*([site.transport.address] for site in sites))
+    link_faults.partition(swarm.network.links, *([site.transport.address] for site in sites))
     publish(sites[0], LARGE)
     publish(sites[1], b"c")
     await asyncio.sleep(15)

@@ -31,6 +31,7 @@ from tests.node.sites import (
 )
 from tests.node.swarm import ManualDiscovery, Quadratic, TransportProxy, targets, virtual
 from tests.runtime.test_throttle import FakeDevice
+from tests.sim import link_faults
 
 ROBUST = {"fault_model": "byzantine"}
 LARGE = np.random.default_rng(1).normal(size=100_000).astype(np.float32)
@@ -125,7 +126,7 @@ async def test_a_node_without_a_way_out_is_seen_through_its_lan_mate(swarm):
     host = start_host(swarm)
     start_site(swarm, "a1", site="north")
     inner = start_site(swarm, "b2", site="north")
-    swarm.network.links.cut({inner.transport.address}, {host.transport.address})
+    link_faults.cut(swarm.network.links, {inner.transport.address}, {host.transport.address})
     carla = start_site(swarm, "c3")
     await asyncio.sleep(20)
     assert (row(carla, inner)["reach"], row(inner, carla)["reach"]) == (f"via {HOST}", "via a1")

@@ -19,6 +19,7 @@ from tests.node.swarm import (
     TransportProxy,
     virtual,
 )
+from tests.sim import link_faults
 
 NIGHT_S = 900.0
 FORGETS = {"forget_dead_after_s": NIGHT_S / 2}
@@ -53,7 +54,7 @@ async def test_nodes_reconnect_after_an_outage_in_which_they_forgot_each_other(
         config = {"membership": FORGETS, "train": SELDOM}
         swarm.start(name, learner(), discovery=named, signer=signed, **config)
     await asyncio.sleep(60)
-    cuts = swarm.network.links.partition(*([address] for address in swarm.addresses()))
+    cuts = link_faults.partition(swarm.network.links, *([address] for address in swarm.addresses()))
     await asyncio.sleep(NIGHT_S)
     assert verified(swarm, "a1") == (A1,)
     assert swarm.nodes["a1"].members.status_of(B2) is None, "forgotten"

@@ -28,6 +28,7 @@ from p2pfl.scenario.process_engine.faulty_transport import (
     free_ports,
 )
 from p2pfl.sim.loop import run
+from tests.sim import link_faults
 
 NAMES = ("n1", "n2", "n3")
 SHORT_TIMEOUT_S = 0.3
@@ -162,7 +163,10 @@ async def test_about_the_stated_share_of_messages_is_lost_in_both_directions(wor
 @virtual
 async def test_a_partition_blocks_both_directions_but_not_outside_addresses(world: World) -> None:
     one, rest = [world.addresses["n1"]], [world.addresses["n2"], world.addresses["n3"]]
-    cut = world.network.links.cut(one, rest), world.network.links.cut(rest, one)
+    cut = (
+        link_faults.cut(world.network.links, one, rest),
+        link_faults.cut(world.network.links, rest, one),
+    )
     world.network.publish()
     assert not await world.gets_reply("n1", "n2")
     assert not await world.gets_reply("n3", "n1")
@@ -176,7 +180,7 @@ async def test_a_partition_blocks_both_directions_but_not_outside_addresses(worl
 
 @virtual
 async def test_a_one_way_cut_swallows_requests_one_way_and_replies_the_other(world: World) -> None:
-    world.network.links.cut([world.addresses["n1"]], [world.addresses["n2"]])
+    link_faults.cut(world.network.links, [world.addresses["n1"]], [world.addresses["n2"]])
     world.network.publish()
     assert not await world.gets_reply("n1", "n2")
     assert world.received("n2") == 0
@@ -186,7 +190,7 @@ async def test_a_one_way_cut_swallows_requests_one_way_and_replies_the_other(wor
 
 @virtual
 async def test_a_held_request_arrives_after_its_timeout(world: World) -> None:
-    way = world.network.links.hold([world.addresses["n1"]], [world.addresses["n2"]])
+    way = link_faults.hold(world.network.links, [world.addresses["n1"]], [world.addresses["n2"]])
     world.network.publish()
     assert not await world.gets_reply("n1", "n2")
     assert world.received("n2") == 0

@@ -36,6 +36,7 @@ from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes, sta
 from p2pfl.scenario.spec import Scenario
 from p2pfl.support.system import send_signal
 from tests.lan.transport.test_http import come_true
+from tests.sim import link_faults
 
 LIVE = (
     "import pathlib, signal, sys, time; signal.signal(signal.SIGTERM, lambda *_: sys.exit(0)); "
@@ -140,8 +141,8 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         network = stage._network
         assert network is not None
         one, two, three = map(stage.address, range(3))
-        assert network.links.is_cut(one, two)
-        assert network.links.is_cut(three, one)
+        assert link_faults.is_cut(network.links, one, two)
+        assert link_faults.is_cut(network.links, three, one)
         process = psutil.Process(stage.nodes[0]._process.pid)  # type: ignore[union-attr]
         if sys.platform == "win32":  # Wine does not tell that a process is suspended
             (end := stage.nodes[0].state_dir / "end").touch()
@@ -154,7 +155,7 @@ async def test_a_node_resumes_when_its_last_pause_ends(tmp_path: Path) -> None:
         assert conditions(stage) == "FRR"
         second()
         assert conditions(stage) == "RRR"
-        assert not network.links.is_cut(one, two)
+        assert not link_faults.is_cut(network.links, one, two)
         old = stage.pause(1)
         stage.kill(1)
         stage.start(1)
