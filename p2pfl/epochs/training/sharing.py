@@ -136,17 +136,7 @@ class Sharing:
             if self.is_at_common_model or self._is_receiving_due():
                 self.receive()
             return
-        self._prepare()
-        if self._handoff.is_alone:
-            self._hand_over(self._whole_model())
-            return
-        draft = None
-        with self._locked(sends_measures=self._are_measures_due()) as model:
-            self._add_arrivals(model)
-            if self._check_divergence(model, can_wait=True):
-                weight = self._weighing.next_weight(model.work, model.shares)
-                draft = self._compress(model, weight, self._handoff.pace.count)
-        self._hand_over(self._with_moments(draft, model))
+        self._send_now(can_wait=True)
 
     def prepare_next_step(self) -> None:
         """Correct BatchNorm, and let some steps begin at the common model, if the run says so.
@@ -177,13 +167,11 @@ class Sharing:
 
     def flush(self) -> None:
         """Send an update without a step, for a member that waits; none may be in flight."""
-        self._prepare()
-        self._send_now(sends_measures=self._are_measures_due())
+        self._send_now(can_wait=False)
 
     def send_at_barrier(self) -> None:
         """Send an update with measures; the common model must have all earlier ones."""
-        self._prepare()
-        self._send_now(sends_measures=True)
+        self._send_now(can_wait=False, needs_measures=True)
 
     def send_at_end(self, *, is_last: bool) -> None:
         """Send a larger update, without moments; the common model must have all earlier ones."""
@@ -218,15 +206,17 @@ class Sharing:
                 _add_dense_and_statistics(model)
             self._merge_moments(model)
 
-    def _send_now(self, *, sends_measures: bool) -> None:
+    def _send_now(self, *, can_wait: bool, needs_measures: bool = False) -> None:
+        self._prepare()
         if self._handoff.is_alone:
             self._hand_over(self._whole_model())
             return
-        with self._locked(sends_measures=sends_measures) as model:
+        draft = None
+        with self._locked(sends_measures=needs_measures or self._are_measures_due()) as model:
             self._add_arrivals(model)
-            self._check_divergence(model, can_wait=False)
-            weight = self._weighing.next_weight(model.work, model.shares)
-            draft = self._compress(model, weight, self._handoff.pace.count)
+            if self._check_divergence(model, can_wait=can_wait):
+                weight = self._weighing.next_weight(model.work, model.shares)
+                draft = self._compress(model, weight, self._handoff.pace.count)
         self._hand_over(self._with_moments(draft, model))
 
     # --- what is due -----------------------------------------------------------------------------
