@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 from p2pfl.access.ring import Ring
@@ -28,9 +29,7 @@ def new_key_in(path: Path, ring: Ring) -> SwarmKey | None:
     """
     if not os.path.isfile(path):
         return None
-    try:
+    with suppress(ConfigError):  # loading says what is wrong, with the file's name
         if ring.knows(SwarmKey.parse(read_key_file(path))):
             return None
-    except ConfigError:
-        pass  # loading says what is wrong, with the file's name
     return SwarmKey.load(path)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeVar
@@ -33,7 +33,7 @@ type Post = Callable[[Callable[[], None]], None]
 """Has the node's thread call a function, without waiting for it."""
 
 
-class Lock(Protocol):
+class Lock(AbstractContextManager[object, None], Protocol):
     """What is used of a `threading.Lock`."""
 
     def acquire(self, blocking: bool = True) -> bool:

@@ -73,12 +73,8 @@ def run_code(file: str | None) -> None:
         return
     if (path := task_file(file)) is None:
         raise ConfigError(f"code is '{file}': no such file")
-    token = _IS_RUNNING.set(True)
-    try:
-        with set_by(path), Generators(0).loading():
-            run_file(path)
-    finally:
-        _IS_RUNNING.reset(token)
+    with _IS_RUNNING.set(True), set_by(path), Generators(0).loading():
+        run_file(path)
 
 
 def is_running_code() -> bool:

@@ -324,8 +324,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 def run[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion on a new virtual loop."""
-    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
-        return runner.run(main)
+    return asyncio.run(main, loop_factory=VirtualLoop)
 
 
 def stall_meter() -> Callable[[], float]:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import nullcontext
 
 import numpy as np
 
@@ -15,7 +14,7 @@ from p2pfl.runtime.work import Lock
 _LEAST_BYTES = 16 << 20
 
 
-class NoLock:
+class NoLock(nullcontext[None]):
     """The `Lock` of a node whose own thread does all the sharing."""
 
     def acquire(self, blocking: bool = True) -> bool:
@@ -49,15 +48,6 @@ class Inbox:
     def is_empty(self) -> bool:
         """Whether there is nothing to add; this needs no lock."""
         return not self.changes and self.dense is None
-
-    @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Wait for the lock and hold it, in the training thread."""
-        self.lock.acquire()
-        try:
-            yield
-        finally:
-            self.lock.release()
 
     def put(self, change: Change) -> None:
         """Add an update. While a program validates, they take no more memory than two models."""

@@ -55,7 +55,7 @@ class RoundUpdates:
     def load(self) -> None:
         """Give the script the common model, and the mean of the members' second moments."""
         inbox = self._handoff.inbox
-        with inbox.locked():
+        with inbox.lock:
             arrivals, _ = inbox.take()
             self._weights.load(self._handoff.common())
             if self._generation != inbox.generation:
@@ -68,7 +68,7 @@ class RoundUpdates:
 
     def set_steps_aside(self) -> None:
         """Give the script the common model within a round; its steps still enter the update."""
-        with self._handoff.inbox.locked():
+        with self._handoff.inbox.lock:
             self._earlier_steps = self._movement(self._weights.read())
             self._weights.load(self._handoff.common())
 
@@ -88,7 +88,7 @@ class RoundUpdates:
             LearnerError, TaskError: as `Author.take`; the update then stays empty.
         """
         z, trained = self._weights.read(), self._layout.trained_size
-        with self._handoff.inbox.locked():
+        with self._handoff.inbox.lock:
             moved, before = self._movement(z), self._handoff.common()[trained:].copy()
         check_range(moved, z)
         if self._handoff.is_alone:

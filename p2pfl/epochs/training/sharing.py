@@ -151,7 +151,7 @@ class Sharing:
     def go_to_common_model(self) -> None:
         """Give the learner the common model for the next step, and set the rest of z aside."""
         self._prepare()
-        with self._handoff.inbox.locked(), self._writing():
+        with self._handoff.inbox.lock, self._writing():
             moves = [self._author.last_move, *self._deferral.moves]
             # A gradient that misses the latest update is stale, which a high rate does not bear.
             pending = self._latest_move if self._handoff.added < self._handoff.drafted else NO_MOVE
@@ -190,7 +190,7 @@ class Sharing:
 
     def reload(self) -> None:
         """Set the local weights to the common model; steps that no update has are lost."""
-        with self._handoff.inbox.locked():
+        with self._handoff.inbox.lock:
             self._reload()
 
     def moves_up_to(self, counts: Mapping[Stream, int]) -> list[Move]:
@@ -276,7 +276,7 @@ class Sharing:
         """Keep the node from changing the common model, empty the inbox, and lend out z."""
         handoff, layout = self._handoff, self._node.layout
         has_statistics = layout.size > layout.trained_size
-        with handoff.inbox.locked():
+        with handoff.inbox.lock:
             if self.is_outdated:  # the node may have replaced the model just now
                 self._reload()
             work = handoff.progress.work

@@ -177,7 +177,7 @@ class RunningStatistics:
             if self.correction is not None:
                 self.correction.resume()
         elif frozen is None or not (layers.is_untouched and np.array_equal(frozen, self._common)):
-            with self._handoff.inbox.locked():
+            with self._handoff.inbox.lock:
                 frozen = self._common.copy()
             with self._weights.lend_statistics() as statistics:
                 statistics[:] = frozen

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from p2pfl.core.wire.fields import REAL_MAX, brief_repr
@@ -39,12 +40,10 @@ def part_of(value: Any, rows: Any) -> CallPart:
 
 def number_of(name: str, value: Any, call: str = "mean") -> float:
     """Return an argument of that call of `Swarm` as a float, or raise a `ConfigError`."""
-    try:
+    with suppress(TypeError, ValueError, RuntimeError, OverflowError):
         number = value.item() if hasattr(value, "item") else value
         if not isinstance(number, str | bytes):
             return float(number)
-    except TypeError, ValueError, RuntimeError, OverflowError:
-        pass
     raise ConfigError(f"swarm.{call}: {name} is {brief_repr(value)}, expected one number")
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Sequence
+from functools import cache, partial
 from typing import Any
 from weakref import WeakSet
 
@@ -77,7 +78,7 @@ class Contract:
         self._sizes: set[tuple[str, int]] = set()
         self._steps_since_news = self._unseen_steps = 0
         self._moves: EditWatch | None = None
-        self._told: set[str] = set()
+        self._warn_once = cache(partial(log.warning, "%s"))
         self._refuse_schedule_free()
 
     def begin(self) -> None:
@@ -206,7 +207,7 @@ class Contract:
                 p for p in parameters_of(optimizer) if p.requires_grad and id(p) not in known
             ]
             if outside:
-                self._warn(
+                self._warn_once(
                     f"the optimizer {name} trains parameters outside the joined model, such as one "
                     f"of shape {tuple(outside[0].shape)}, which are not shared or saved; join with "
                     "a module that holds them all, such as nn.ModuleList([model, head])"
@@ -214,16 +215,11 @@ class Contract:
             trained = (self._shared[at] for at in self.places(optimizer))
             largest = max((p for p in trained if p.requires_grad), key=Tensor.numel, default=None)
             if largest is not None and holds_copy(optimizer, largest):
-                self._warn(
+                self._warn_once(
                     f"the optimizer {type(optimizer).__name__} keeps its own copy of the weights, "
                     "and steps that go on from it undo what peers have taught the model; use one "
                     "of torch.optim"
                 )
-
-    def _warn(self, text: str) -> None:
-        if text not in self._told:
-            self._told.add(text)
-            log.warning("%s", text)
 
     # --- at which rate ---------------------------------------------------------------------------
 
@@ -283,7 +279,7 @@ class Contract:
                 self._rate, self._moves = self._schedule.peak, None
             elif self._unseen_steps >= IDLE_STEPS_MAX:
                 self._rate = 0.0
-                self._warn(
+                self._warn_once(
                     f"the shared weights have not moved in {IDLE_STEPS_MAX} steps; if the "
                     "program now trains a copy of the model, load that into the joined one and "
                     "train there"

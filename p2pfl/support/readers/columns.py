@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
-from itertools import chain, compress, count, islice
+from itertools import batched, chain, compress, count
 from typing import Any, overload
 
 import numpy as np
@@ -81,8 +81,7 @@ class TextColumn(Sequence[str]):
         self._pieces: list[JoinedPiece] = []
         self._ends: list[int] = []
         self._opened: tuple[int, list[str]] = (-1, [])
-        remaining = iter(cells)
-        while block := list(islice(remaining, _PIECE_CELLS)):
+        for block in batched(cells, _PIECE_CELLS, strict=False):
             self.append(JoinedPiece.of(block))
 
     def append(self, piece: JoinedPiece) -> None:
