@@ -55,10 +55,6 @@ class EpochsMode:
         """Return whether the node stays to seal the last model with the others."""
         return self._run.stays(reason)
 
-    async def catch_up(self, peer: str, age: int) -> None:
-        """Download a guest's model if it is far ahead; members send each other snapshots."""
-        await self._node.puller.catch_up(peer, age)
-
     async def provenance(self) -> Provenance:
         """Tell who has trained the model."""
         self._node.roll_call.observe()

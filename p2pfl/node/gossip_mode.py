@@ -92,10 +92,6 @@ class GossipMode:
         run = self._node.current_run
         return run is not None and run.stays(reason)
 
-    async def catch_up(self, peer: str, age: int) -> None:
-        """Download the peer's model if it is far ahead of this node's."""
-        await self._node.puller.catch_up(peer, age)
-
     async def provenance(self) -> Provenance:
         """Tell who has trained the model, and when they last did so together."""
         absences, restoring = self.absences, self._node.restoring

@@ -102,9 +102,6 @@ class Mode(Protocol):
     def stays(self, reason: str) -> bool:
         """Return whether the node stays for now, although this stop condition holds."""
 
-    async def catch_up(self, peer: str, age: int) -> None:
-        """Take the model of a peer that was just met, if its age calls for that."""
-
     async def provenance(self) -> Provenance:
         """Describe the model as it is now, for a checkpoint."""
 
