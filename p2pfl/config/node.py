@@ -276,6 +276,11 @@ class NodeConfig(Frozen):
         return self.train.is_auto("wait_for_slow") and self.may_wait and self.preset == "default"
 
     @property
+    def tells_figures(self) -> bool:
+        """Whether peers learn figures of this node's training and tests, which no noise covers."""
+        return self.shares_stats and not self.privacy.is_on
+
+    @property
     def tells_samples(self) -> bool:
         """Whether peers learn the number of samples, by which members are weighted."""
         return self.train.weighting != "equal" and not self._is_guarded

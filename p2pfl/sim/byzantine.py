@@ -12,7 +12,7 @@ unchanged.
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -22,6 +22,7 @@ import numpy as np
 
 from p2pfl.core.codecs import CODECS, Bytes, Encoded, encode
 from p2pfl.core.exchange.mixing import Mixing, finish
+from p2pfl.core.limits import put_bounded
 from p2pfl.core.parameters import Vector
 from p2pfl.core.trust import new_digest, statement_bytes
 from p2pfl.core.wire.messages import (
@@ -299,7 +300,7 @@ class _ByzantineService:
     def __init__(self, transport: ByzantineTransport, service: Service) -> None:
         self._attacker, self._adversary = transport, transport.adversary
         self._inner = service
-        self._replies: OrderedDict[tuple[str, int, int], Flow | ModelReply | None] = OrderedDict()
+        self._replies: dict[tuple[str, int, int], Flow | ModelReply | None] = {}
         self._refusal: Packet | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -358,9 +359,9 @@ class _ByzantineService:
         forged = self._forge_reply(packet, theirs, accepted)
         if isinstance(forged.body, Flow | ModelReply):
             # the node's reply cache already has the replies that the node made itself
-            self._replies[key] = None if accepted is reply else forged.body
-            if len(self._replies) > _REPLIES_KEPT:
-                self._replies.popitem(last=False)
+            put_bounded(
+                self._replies, key, None if accepted is reply else forged.body, _REPLIES_KEPT
+            )
         return forged
 
     def _forge_reply(self, packet: Packet, theirs: Vector | None, reply: Packet) -> Packet:

@@ -297,9 +297,7 @@ def swarm_of(path: Path) -> str:
     Raises:
         StateError: it is none, or cannot be read.
     """
-    with _as_state_error(path):
-        stored = _read_identity(path)
-    if stored is None:
+    if (stored := _identity_of(path)) is None:
         raise StateError(
             f"{path} is not the state directory of a node; `p2pfl node` prints its own"
         )
@@ -308,16 +306,19 @@ def swarm_of(path: Path) -> str:
 
 def node_of(path: Path) -> str:
     """The id of a state directory's node, or empty if it has none yet; raises `StateError`."""
-    with _as_state_error(path):
-        stored = _read_identity(path)
+    stored = _identity_of(path)
     return stored.node if stored else ""
 
 
 def layout_of(path: Path) -> str:
     """The digest of a state directory's model, or empty if none is fixed; raises `StateError`."""
-    with _as_state_error(path):
-        stored = _read_identity(path)
+    stored = _identity_of(path)
     return stored.layout if stored else ""
+
+
+def _identity_of(path: Path) -> Identity | None:
+    with _as_state_error(path):
+        return _read_identity(path)
 
 
 def is_in_use(path: Path) -> bool:

@@ -11,8 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfl.support.atomic_write import atomic_write
-from p2pfl.support.files import open_nonblocking
+from p2pfl.support.atomic_write import write_private
+from p2pfl.support.files import read_bounded
 
 if TYPE_CHECKING:
     from p2pfl.core.privacy.budget import Ledger
@@ -25,15 +25,14 @@ def keep(directory: Path, ledger_id: str, ledger: Ledger) -> None:
     """Note the count of a ledger that has just been saved."""
     note = {"format": 1, "ledger": ledger_id, "releases": _releases(ledger)}
     # the ledger has the step, so a full disk here need not stop the training
-    with suppress(OSError), atomic_write(directory / _FILE, private=True) as file:
-        file.write(json.dumps(note).encode())
+    with suppress(OSError):
+        write_private(directory / _FILE, json.dumps(note))
 
 
 def is_rolled_back(directory: Path, ledger_id: str, ledger: Ledger) -> bool:
     """Whether this ledger is known to have had more releases than it has now."""
     try:
-        with open_nonblocking(directory / _FILE) as file:
-            note = json.loads(file.read(_BYTES_MAX))
+        note = json.loads(read_bounded(directory / _FILE, _BYTES_MAX))
         return bool(note["ledger"] == ledger_id and note["releases"] > _releases(ledger))
     except OSError, ValueError, TypeError, LookupError, RecursionError:
         return False

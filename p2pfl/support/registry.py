@@ -47,6 +47,15 @@ class Registry(dict[str, T]):
                 raise ValueError(f"there is a {self.what} '{name}' already")
         self[name] = entry
 
+    def register(self, name: str) -> Callable[[T], T]:
+        """Return a decorator that adds its function under this name."""
+
+        def decorate(function: T) -> T:
+            self.add(name, function)
+            return function
+
+        return decorate
+
     def file_of(self, name: str) -> str | None:
         """The file that defines an entry's function, if there is such an entry."""
         found = _definition(self._function_of(self.get(name)))

@@ -45,12 +45,7 @@ RULES = Registry[Discount]("staleness rule")
 
 def rule(name: str) -> Callable[[Discount], Discount]:
     """Register a function from a `Lag` to the weight of a stale model; at 1 it counts in full."""
-
-    def register(function: Discount) -> Discount:
-        RULES.add(name, function)
-        return function
-
-    return register
+    return RULES.register(name)
 
 
 @rule("catch-up")

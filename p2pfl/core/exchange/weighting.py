@@ -79,12 +79,7 @@ RULES = Registry[Weigh]("mixing rule")
 
 def rule(name: str) -> Callable[[Weigh], Weigh]:
     """Register a function from a `Meeting` to a weight from 0 to 1; 0 declines the exchange."""
-
-    def register(function: Weigh) -> Weigh:
-        RULES.add(name, function)
-        return function
-
-    return register
+    return RULES.register(name)
 
 
 @rule("staleness")

@@ -76,7 +76,7 @@ class Progress:
     @property
     def learning_rate(self) -> float | None:
         """That of the latest update; None if it is unknown or withheld."""
-        if not (self._tells_figures and self.config.train.share_schedule):
+        if not (self.config.tells_figures and self.config.train.share_schedule):
             return None
         if (schedule := self.learner.schedule) is not None:
             return schedule.rate if schedule.kind else None
@@ -87,11 +87,7 @@ class Progress:
     def update_norm(self) -> float | None:
         """The l2 norm of the latest updates; None if it is unknown or withheld."""
         norm = float(self.state.distances.update_norm)
-        return norm if self._tells_figures and 0 < norm < math.inf else None
-
-    @property
-    def _tells_figures(self) -> bool:
-        return self.config.shares_stats and not self.config.privacy.is_on
+        return norm if self.config.tells_figures and 0 < norm < math.inf else None
 
     def record_cycle(self, steps: int, loss: float, seconds: float, now: float) -> None:
         """Count and publish a cycle that ended at `now`."""

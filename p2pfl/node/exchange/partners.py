@@ -67,12 +67,7 @@ RULES = Registry[Choose]("partner rule")
 
 def rule(name: str) -> Callable[[Choose], Choose]:
     """Register a function from a `Choice` to one of its neighbours; None ends a cycle's calls."""
-
-    def register(function: Choose) -> Choose:
-        RULES.add(name, function)
-        return function
-
-    return register
+    return RULES.register(name)
 
 
 @rule("random")

@@ -70,15 +70,11 @@ class Answers:
     @property
     def rows(self) -> int:
         """The training rows that this site tells."""
-        if not self._tells_figures:
+        if not self.config.tells_figures:
             return 0
         if self.learner.examiner:  # the statistics of its table have the count in any case
             return self.learner.examiner.rows
         return 0 if self.config.train.weighting == "equal" else self.learner.samples
-
-    @property
-    def _tells_figures(self) -> bool:
-        return self.config.shares_stats and not self.config.privacy.is_on
 
     def drafts_among(self, sites: Sequence[Site]) -> int:
         """How often a model may be adjusted: never by the figures of only some, or of liars."""
@@ -115,7 +111,7 @@ class Answers:
         candidate, examiner = proposal.candidate, self.learner.examiner
         answer = Answer(candidate.digest, candidate.number)
         if proposal.drafts:
-            tally = examiner.tally(weights) if examiner and self._tells_figures else b""
+            tally = examiner.tally(weights) if examiner and self.config.tells_figures else b""
             return replace(answer, tally=_bounded(tally)), _UNSCORED.evaluation
         found = self._examine(candidate, weights)
         return replace(answer, receipt=self.receipt(candidate, found, facts)), found.evaluation
@@ -137,7 +133,7 @@ class Answers:
         may_be_reported = bool(candidate.ending) or not candidate.members
         try:
             if learner.examiner is not None:
-                in_detail = may_be_reported and self._tells_figures
+                in_detail = may_be_reported and self.config.tells_figures
                 return learner.examiner.examine(weights, in_detail=in_detail)
             if learner.evaluation_steps is not None:
                 return Examination(learner.evaluate(weights))
@@ -164,7 +160,7 @@ class Answers:
             for name, value in figures.items()
             if value is not None and abs(value) <= REAL_MAX
         ]
-        may_choose_by = self._tells_figures and abs(evaluation.loss) <= REAL_MAX
+        may_choose_by = self.config.tells_figures and abs(evaluation.loss) <= REAL_MAX
         receipt = Receipt(
             node=self.me,
             name=printable(self.config.name),
