@@ -7,7 +7,6 @@ that mDNS finds, and each `--peer`.
 from __future__ import annotations
 
 import asyncio
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import aclosing, suppress
 from pathlib import Path
 
@@ -24,6 +23,7 @@ from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.machine.worker import background
 from p2pfl.storage.identity import swarm_of
 from p2pfl.support import shell, system
+from p2pfl.support.outside_loop import run_outside_loop
 from p2pfl.support.text import one_line
 from p2pfl.support.units import list_text
 
@@ -49,7 +49,8 @@ def redeem(code: SwarmKey, config: DeviceConfig) -> Redeemed:
 
     def search(caller: NodeKey) -> Pairing:
         try:
-            return _run(_Search(Credentials.member(caller, code), config))
+            search = _Search(Credentials.member(caller, code), config)
+            return run_outside_loop(lambda: system.run(search.run()))
         except ConfigError as error:
             raise ConfigError(f"{error}{_way_without_code(state_dir)}") from None
 
@@ -64,15 +65,6 @@ def _way_without_code(state_dir: Path | None) -> str:
                 f"--swarm {shell.quote(swarm_of(state_dir))} in place of --join"
             )
     return ""
-
-
-def _run(search: _Search) -> Pairing:
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return system.run(search.run())
-    with ThreadPoolExecutor(1) as thread:  # as in a notebook
-        return thread.submit(system.run, search.run()).result()
 
 
 class _Search:

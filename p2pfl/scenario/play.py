@@ -24,6 +24,7 @@ from p2pfl.scenario.result import Result
 from p2pfl.scenario.spec import Scenario
 from p2pfl.scenario.trace import Trace
 from p2pfl.support.files import user_path
+from p2pfl.support.outside_loop import run_outside_loop
 
 __all__ = ["Director", "Run", "Show", "expected_s", "fault", "play"]
 
@@ -147,7 +148,6 @@ def _run(
     from p2pfl.scenario.process_engine.own_rules import own_rules_checked
     from p2pfl.scenario.process_engine.programs import ProgramProcesses
     from p2pfl.scenario.process_engine.stage import ProcessStage, run_processes
-    from p2pfl.scenario.sim_engine.stage_sim import run_outside_loop
 
     assert folder is not None
     notes: list[str] = []

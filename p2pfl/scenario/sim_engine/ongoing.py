@@ -24,10 +24,11 @@ from p2pfl.learning.task.modules import late_imports
 from p2pfl.learning.torch_threads import set_torch_threads
 from p2pfl.scenario.engine.run import Run
 from p2pfl.scenario.replay import EventLog
-from p2pfl.scenario.sim_engine.stage_sim import open_simulation, run_outside_loop
+from p2pfl.scenario.sim_engine.stage_sim import open_simulation
 from p2pfl.scenario.spec import ChurnEvent, FaultEvent, Scenario
 from p2pfl.scenario.trace import Trace
 from p2pfl.support.groups import first_exception
+from p2pfl.support.outside_loop import run_outside_loop
 
 _OVER = 1 + 1e-7
 """Makes up for the rounding of times."""

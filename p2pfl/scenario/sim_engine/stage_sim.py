@@ -11,8 +11,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, closing, suppress
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -49,6 +48,7 @@ from p2pfl.sim.host import Host
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.world import World
 from p2pfl.support.groups import first_exception
+from p2pfl.support.outside_loop import run_outside_loop
 
 STEPWISE_NODES = 5
 """Up to so many nodes get the torch learner of a device. That rules batches out, without which
@@ -113,17 +113,6 @@ def open_simulation(
 
     stage = partial(ProgramStage, files=files, folder=folder, is_alone=is_alone)
     return Simulation(scenario, stage, log, show)
-
-
-def run_outside_loop[T](play: Callable[[], T]) -> T:
-    """Call `play`, in a separate thread if an event loop is already running (a notebook)."""
-    running = None
-    with suppress(RuntimeError):
-        running = asyncio.get_running_loop()
-    if running is None:
-        return play()
-    with ThreadPoolExecutor(1, "world") as thread:
-        return thread.submit(play).result()
 
 
 class Simulation:
