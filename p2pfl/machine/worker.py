@@ -8,14 +8,13 @@ import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from p2pfl.ports import Executor
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _PATIENCE_S = 30.0
 """A step may block for good, as on a stream without data, and must not prevent every start."""
@@ -51,7 +50,7 @@ class Worker:
         finally:
             have_started.set()
 
-    def __call__(self, function: Callable[..., T], /, *args: Any) -> Awaitable[T]:
+    def __call__[T](self, function: Callable[..., T], /, *args: Any) -> Awaitable[T]:
         """Await `function(*args)`, run in a thread; its exception is raised here."""
         return asyncio.get_running_loop().run_in_executor(self._pool, function, *args)
 
@@ -91,7 +90,7 @@ class StartGate:
     def guard(self, worker: Worker) -> Executor:
         """Return an executor for a learner, whose calls wait while the gate is closed."""
 
-        async def run(function: Callable[..., T], /, *args: Any) -> T:
+        async def run[T](function: Callable[..., T], /, *args: Any) -> T:
             async with self._lock:
                 self._calls.add(call := asyncio.get_running_loop().create_future())
             try:

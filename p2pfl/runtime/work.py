@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from contextlib import AbstractContextManager, asynccontextmanager, suppress
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeVar
+from typing import Any, Protocol, Self
 
 import numpy as np
 
@@ -16,8 +16,6 @@ from p2pfl.core.lateness import TIMER_S
 from p2pfl.core.parameters import Vector, chunks
 from p2pfl.ports import REQUEST_PROGRESS, Executor, RequestProgress, Scratch
 from p2pfl.support.pages import page_out
-
-T = TypeVar("T")
 
 _READINGS = 4
 """How often a request's progress is read within one `inactivity_timeout`."""
@@ -168,7 +166,7 @@ class Serial:
         self._executor = executor
         self._lock = asyncio.Lock()
 
-    async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
+    async def __call__[T](self, function: Callable[..., T], /, *args: Any) -> T:
         """Await the function's result, once it is its turn."""
         async with self._lock:
             return await self._executor(function, *args)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, cast, runtime_checkable
 
 import numpy as np
 
@@ -29,7 +29,6 @@ from p2pfl.sim.stepwise import Deferring, Timeline, take_steps
 if TYPE_CHECKING:
     from p2pfl.sim.network import MemoryTransport
 
-T = TypeVar("T")
 
 EVALUATION_STEPS = 2
 """Duration of an evaluation, in local steps."""
@@ -86,7 +85,7 @@ class Device:
         self._cues: Cues | None = getattr(learner, "cues", None)
         self._step_s, self._jitter, self._rng = step_s, jitter, rng
 
-    async def __call__(self, function: Callable[..., T], /, *args: Any) -> T:
+    async def __call__[T](self, function: Callable[..., T], /, *args: Any) -> T:
         """Wait for the job's modelled duration, then run it."""
         overhead, is_cycle = self.overhead, bool(args) and args[0] is self._learner
         if self._learner_executor and is_cycle:

@@ -15,12 +15,10 @@ from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.sim.isolation import outside
 from p2pfl.sim.loop import Escape
-
-T = TypeVar("T")
 
 _UNWINDING_S = 5.0
 """How long a signal waits for a thread that is inside one long call."""
@@ -48,7 +46,7 @@ class Turns:
         self._requests = SimpleQueue[Callable[[], Awaitable[Any]] | None]()  # None: it has ended
         self._outcomes = SimpleQueue[Future[Any]]()
 
-    async def run(self, function: Callable[..., T], /, *args: Any) -> T:
+    async def run[T](self, function: Callable[..., T], /, *args: Any) -> T:
         """Run a function that may call `wait`; its exception is raised here."""
         result = Future[T]()
 
@@ -77,7 +75,7 @@ class Turns:
             self._outcomes.put(outcome)
         return result.result()
 
-    def wait(self, request: Callable[[], Awaitable[T]]) -> T:
+    def wait[T](self, request: Callable[[], Awaitable[T]]) -> T:
         """See the function `wait`."""
         self._check_interruption()
         self._in_turn.close()

@@ -24,7 +24,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -53,7 +53,6 @@ from p2pfl.support.system import gc_slowed
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 _PORT = 4000
 _GC_THRESHOLDS = 100_000, 20, 50
 """Rescanning millions of long-lived objects is slow."""
@@ -173,7 +172,7 @@ class World:
         """Return the signer for a node id."""
         return SimSigner(node, f"secret {self.seed}".encode())
 
-    def play(self, script: Callable[[], Awaitable[T]]) -> T:
+    def play[T](self, script: Callable[[], Awaitable[T]]) -> T:
         """Run a script, then kill the remaining hosts. A world can be played only once.
 
         Raises:
@@ -189,7 +188,7 @@ class World:
         ):
             return runner.run(self._play(script))
 
-    def begin(self, script: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+    def begin[T](self, script: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
         """In place of `play`: make the task of a script that runs only within `play_until`."""
         gc.collect()
         return self.loop.create_task(self._play(script))
@@ -208,7 +207,7 @@ class World:
             if script.cancel():
                 self.play_until(script)
 
-    async def _play(self, script: Callable[[], Awaitable[T]]) -> T:
+    async def _play[T](self, script: Callable[[], Awaitable[T]]) -> T:
         async with asyncio.TaskGroup() as self._tasks:
             try:
                 return await script()

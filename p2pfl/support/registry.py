@@ -12,16 +12,14 @@ from collections.abc import Callable, Iterable
 from functools import wraps
 from numbers import Real
 from os.path import realpath, sep
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.errors import ConfigError, RuleError, is_out_of_memory
-
-T = TypeVar("T")
 
 _PACKAGE = __file__.rpartition("support")[0]
 
 
-class Registry(dict[str, T]):
+class Registry[T](dict[str, T]):
     """A dict by name whose lookup errors suggest the nearest name.
 
     Args:

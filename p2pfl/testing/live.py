@@ -19,7 +19,7 @@ from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from statistics import fmean
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.build.running import RunningNode, node_from_options, ungrouped, unreported_failures
 from p2pfl.core.topology import EDGES, edges
@@ -41,7 +41,6 @@ from p2pfl.topology_files import is_topology_file, load_rule
 
 log = logging.getLogger(__package__)
 
-T = TypeVar("T")
 
 _POLL_S = 0.05
 _EVENTS_SHOWN = 12
@@ -172,7 +171,7 @@ class LiveSwarm:
         for name in sorted(self._killed):
             await self.start(name)
 
-    async def until(self, condition: Callable[[], T], timeout: float = 60.0) -> T:
+    async def until[T](self, condition: Callable[[], T], timeout: float = 60.0) -> T:
         """Wait until `condition()` is true, and return its value; NaN, a missing score, is false.
 
         Raises:
@@ -209,7 +208,7 @@ class LiveSwarm:
         scores = [node.status()["accuracy"] for node in nodes if _is_scored(node)]
         return fmean(scores) if scores and None not in scores else math.nan
 
-    def events(self, name: str, kind: type[T]) -> list[T]:
+    def events[T](self, name: str, kind: type[T]) -> list[T]:
         """The events of one class of `p2pfl.events` that a node has had, over all its starts."""
         return [event for _, event in self._seen[self._one(name)] if isinstance(event, kind)]
 

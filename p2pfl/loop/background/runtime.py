@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pfl.build import Prepared, run_node
 from p2pfl.build.assembly import TransportWrapper
@@ -29,7 +29,6 @@ from p2pfl.support.exit_status import replace_exit_status
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _ARGUMENTS = {"name": "name=", "state-dir": "state_dir="}
 
@@ -54,7 +53,7 @@ class Runner(Protocol):
         """Whether the node has not begun to stop."""
         ...
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+    def call[T](self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
         """Run a coroutine on the node's event loop.
 
         Raises:
@@ -116,7 +115,7 @@ class ThreadRunner:
             self.stop()
             raise
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+    def call[T](self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
         """See `Runner`."""
         return asyncio.run_coroutine_threadsafe(function(), self._loop).result(timeout_s)
 

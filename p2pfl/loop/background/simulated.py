@@ -12,7 +12,7 @@ import itertools
 from collections.abc import Callable, Coroutine
 from contextlib import ExitStack
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.build import Prepared
 from p2pfl.config import DeviceConfig
@@ -25,8 +25,6 @@ from p2pfl.sim.loop import compute
 from p2pfl.sim.program import Program
 from p2pfl.sim.threads import VirtualQueue, in_thread, wait
 from p2pfl.sim.world import World
-
-T = TypeVar("T")
 
 _PASS_S = 1e-4
 _PASS_S_PER_VALUE = 3e-9
@@ -138,7 +136,7 @@ class SimulatedRunner:
         """See `Runner`."""
         return self._host.process is self._process and not self._process.is_stopping
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
+    def call[T](self, function: Callable[[], Coroutine[Any, Any, T]], timeout_s: float) -> T:
         """See `Runner`."""
 
         async def call() -> T:

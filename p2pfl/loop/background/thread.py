@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from p2pfl.build import Prepared
 from p2pfl.config import StopConfig
@@ -27,7 +27,6 @@ from p2pfl.runtime.privacy import Spending
 from p2pfl.runtime.stop import stop_reason
 from p2pfl.support.text import printable
 
-T = TypeVar("T")
 SYNC_TIMEOUT_S = 10.0
 """How long `Swarm.sync` waits for the node, and again for its exchanges."""
 LOAD_S = 120.0
@@ -126,7 +125,9 @@ class NodeThread:
 
         self.call(record)
 
-    def call(self, function: Callable[[], Coroutine[Any, Any, T]], more_s: float = 0) -> T | None:
+    def call[T](
+        self, function: Callable[[], Coroutine[Any, Any, T]], more_s: float = 0
+    ) -> T | None:
         """Run a coroutine on the node's loop; None if the node has stopped, or on a timeout."""
         if self.is_running:
             with suppress(CancelledError, TimeoutError):

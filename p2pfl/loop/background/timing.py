@@ -6,15 +6,13 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from queue import SimpleQueue
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pfl.ports import Clock
 from p2pfl.support import system
 
-T = TypeVar("T")
 
-
-class Channel(Protocol[T]):
+class Channel[T](Protocol):
     """What is used of a `queue.SimpleQueue`."""
 
     def put(self, item: T) -> None:

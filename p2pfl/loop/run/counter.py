@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from p2pfl.epochs.rules.plan.progress import DONE
 from p2pfl.loop.background.learner import LoopLearner
@@ -25,8 +25,6 @@ if TYPE_CHECKING:
     from p2pfl.loop.watching.activity import Activity
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 class Batches(Protocol):
@@ -238,7 +236,7 @@ class Counter:
         self._notes.begin()
         return saved
 
-    def give(self, item: T) -> Generator[T]:
+    def give[T](self, item: T) -> Generator[T]:
         """Yield an epoch or a step to the script, and notice if it drops the iterator."""
         try:
             yield item

@@ -16,11 +16,8 @@ import inspect
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from types import CodeType
-from typing import TypeVar
 
 from p2pfl.errors import ConfigError
-
-T = TypeVar("T")
 
 MISPLACED_BARRIER = (
     "swarm.together() at a step that the other members may skip; give swarm.steps every=n, and "
@@ -56,7 +53,7 @@ class Leaving:
         return self.has_ended_run
 
 
-class RunIterator(Iterator[T]):
+class RunIterator[T](Iterator[T]):
     """Gives each `for` statement its own generator, which closes even if a variable keeps this."""
 
     def __init__(self, items: Generator[T], leaving: Leaving) -> None:

@@ -6,7 +6,7 @@ import logging
 import math
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfl.epochs.rules.plan.phases import MemberPhase
 from p2pfl.epochs.rules.plan.progress import DONE
@@ -19,7 +19,6 @@ from p2pfl.support.text import printable
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 type Condition = Callable[[], object]
 
 
@@ -90,7 +89,7 @@ class News:
                     log.warning("%s", told)
         return True
 
-    def ask(self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    def ask[T](self, function: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine at the node, again if that was too busy; it must not return None.
 
         Raises:

@@ -14,7 +14,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -52,8 +52,6 @@ _SAVE_POLL_S = 1.0
 _SAVE_PAUSE_MAX_S = 60.0
 _SAVE_BYTES_PER_S = 20_000
 _CHANGES = "changes"
-
-M = TypeVar("M", Sync, Synced)
 
 
 @dataclass(kw_only=True)
@@ -306,7 +304,9 @@ class DocumentGossip:
             return None
         return reply
 
-    def _message(self, kind: type[M], theirs: tuple[Holding, ...] | None, peer: str) -> M:
+    def _message[M: (Sync, Synced)](
+        self, kind: type[M], theirs: tuple[Holding, ...] | None, peer: str
+    ) -> M:
         store, now = self.store, self.clock()
         room = min(_PIECE_BYTES_MAX, self.config.limits.header_bytes * 3 // 8)
         is_plain = peer in self._plain or sum(one.size for one in store) < _COMPRESSED_FROM

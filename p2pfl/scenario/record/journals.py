@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from p2pfl.core.events import Cycle, Evaluated, Event, Exchanged, Outcome, Started, Stopped
 from p2pfl.errors import ConfigError
@@ -23,7 +23,6 @@ from p2pfl.support.files import read_bounded
 from p2pfl.support.text import printable
 from p2pfl.support.units import count_text
 
-E = TypeVar("E", bound=Event)
 type Timed = tuple[float, Event]
 
 SILENT_S = 3.0
@@ -84,7 +83,7 @@ class Journal:
     losses: int = 0
     asked: int = 0
 
-    def of(self, kind: type[E]) -> list[E]:
+    def of[E: Event](self, kind: type[E]) -> list[E]:
         """Its events of one kind."""
         return [event for _, event in self.events if isinstance(event, kind)]
 

@@ -6,7 +6,7 @@ import difflib
 import re
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import (
     BeforeValidator,
@@ -16,8 +16,6 @@ from p2pfl.errors import ConfigError
 from p2pfl.support.readers.grid import name_key
 from p2pfl.support.text import nfc
 from p2pfl.support.units import list_text
-
-T = TypeVar("T")
 
 _NAMES = re.compile(r"n([0-9]{1,9})(?:-n?([0-9]{1,9}))?")
 
@@ -153,7 +151,7 @@ def unpadded(name: str) -> str:
     return re.sub(r"^n0+(?=[0-9]+$)", "n", name)
 
 
-class ByName(dict[str, T]):
+class ByName[T](dict[str, T]):
     """Values by the name of their node; "n1" also finds "n01", and so does a label."""
 
     _labels: NameIndex | None = None
