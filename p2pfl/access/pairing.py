@@ -21,6 +21,7 @@ from p2pfl.lan.credentials.certificates import Credentials
 from p2pfl.lan.credentials.keys import NodeKey, SwarmKey
 from p2pfl.lan.transport.forward_proxy import configured_proxy
 from p2pfl.machine.worker import background
+from p2pfl.runtime.work import wait_at_most
 from p2pfl.storage.identity import swarm_of
 from p2pfl.support import shell, system
 from p2pfl.support.outside_loop import run_outside_loop
@@ -87,9 +88,7 @@ class _Search:
                 "without mDNS, a code needs --peer HOST:PORT of the node that gave it"
             )
         async with background(search=self._call_all()):
-            with suppress(TimeoutError):
-                async with asyncio.timeout(SEARCH_S):
-                    await self._has_ended.wait()
+            await wait_at_most(self._has_ended, SEARCH_S)
         if self._outcome is None:
             raise ConfigError(self._not_found())
         if isinstance(self._outcome, RefusedError):

@@ -27,6 +27,7 @@ from p2pfl.access.ring import Member, Refusal, Ring
 from p2pfl.core.limits import put_bounded
 from p2pfl.errors import PeerError, PeerForeign
 from p2pfl.lan.credentials.keys import SwarmKey
+from p2pfl.runtime.work import wait_at_most
 from p2pfl.support.text import one_line, printable
 from p2pfl.support.units import list_text
 
@@ -99,9 +100,7 @@ class Spreading:
                     self._calling.add(address)
                     calls.create_task(self._call_in_turn(address), name=f"keys {address}")
                 self._warn_of_unconfirmed()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_TICK_S):
-                        await self._wake.wait()
+                await wait_at_most(self._wake, _TICK_S)
 
     async def list_members(self) -> None:
         """Call all members that are here and not on the list yet, or those that reach them."""

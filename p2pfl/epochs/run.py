@@ -64,7 +64,7 @@ from p2pfl.results.seals.rules.sealing import Planned
 from p2pfl.results.seals.sealed_run import SealedRun
 from p2pfl.results.trainers import key_of
 from p2pfl.runtime.stop import Finished
-from p2pfl.runtime.work import Lock, Post, Serial, Spawn
+from p2pfl.runtime.work import Lock, Post, Serial, Spawn, wait_at_most
 
 log = logging.getLogger(__name__)
 
@@ -352,9 +352,7 @@ class PlannedRun(SealedRun):
                 tasks.append(group.create_task(close_task(), name="last updates"))
             while not (reason := await self._tick()):
                 await asyncio.sleep(BUSY_S * crowding(len(self.company.members)))
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(_TICK_S):
-                        await self._woken.wait()
+                await wait_at_most(self._woken, _TICK_S)
             sentences = reason, self.status.summary(), self.status.caveat()
             self.course.on_leave(". ".join(filter(None, sentences)))
             for task in tasks:

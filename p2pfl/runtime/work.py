@@ -64,6 +64,13 @@ async def drive(work: Iterable[None] | None) -> None:
             pass
 
 
+async def wait_at_most(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Return once the event is set, or after so long."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+
+
 class Signal:
     """Wakes all who wait, whenever something has changed."""
 
@@ -77,9 +84,7 @@ class Signal:
 
     async def wait(self, timeout_s: float | None) -> None:
         """Return at the next change, or after so long."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                await self._event.wait()
+        await wait_at_most(self._event, timeout_s)
 
 
 class RunningTimeout:
