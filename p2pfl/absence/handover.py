@@ -55,7 +55,7 @@ async def _fetch(node: Components, peer: str, request: bytes) -> tuple[Vector, i
         start = unit * unit_of(size)
         part, unit = span(size, unit, FIRST_VALUES)
         asked = Pull("float32", part)
-        model, _ = await pull(node.rpc, peer, asked, _TIMEOUT_S, {TEACHER_EXTENSION: request})
+        model = await pull(node.rpc, peer, asked, _TIMEOUT_S, {TEACHER_EXTENSION: request})
         if model is None or model.payload is None or age not in (None, model.age):
             break
         weights[start : start + model.payload.size], age = model.payload.values(), model.age

@@ -38,7 +38,8 @@ def share_text(member: Mapping[str, Any]) -> str:
 
 
 def _row(node: Mapping[str, Any], status: Mapping[str, Any]) -> dict[str, str]:
-    heard = "-" if node["heard_ago_s"] is None else f"{_ago(node['heard_ago_s'])} ago"
+    ago_s = node["heard_ago_s"]
+    heard = "-" if ago_s is None else f"{format_value(round(ago_s, 1), 'ago')} ago"
     return {
         "member": f"{(node['name'] or '?')[:_NAME_MAX]} ({node['node'][:8]})",
         "status": _standing(node),
@@ -53,10 +54,6 @@ def _row(node: Mapping[str, Any], status: Mapping[str, Any]) -> dict[str, str]:
         "address": node["address"] or "-",
         "neighbour": "yes" if node["node"] in status["neighbours"] else "",
     }
-
-
-def _ago(seconds: float) -> str:
-    return format_value(round(seconds, 1), "ago")
 
 
 def _standing(node: Mapping[str, Any]) -> str:

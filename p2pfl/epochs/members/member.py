@@ -126,11 +126,6 @@ class EpochsMember(Holder):
         return self.handoff.present
 
     @property
-    def is_catching_up(self) -> bool:
-        """Whether the common model is about to be replaced by a neighbour's."""
-        return self.gossip.is_catching_up
-
-    @property
     def is_settled(self) -> bool:
         """Whether the common model has all drafts so far, and is not about to be replaced."""
         return self._draft is None and not self.gossip.is_catching_up

@@ -240,5 +240,4 @@ class Puller:
                 return uploaded
         config = self.rpc.config
         timeout_s = 10.0 + 4 * self.state.weights.size / config.limits.body_min_bytes_per_s
-        model, _ = await pull(self.rpc, node, Pull(standalone(config.gossip.codec)), timeout_s)
-        return model
+        return await pull(self.rpc, node, Pull(standalone(config.gossip.codec)), timeout_s)

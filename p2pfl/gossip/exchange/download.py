@@ -42,13 +42,13 @@ async def pull(
     request: Pull,
     timeout_s: float,
     extensions: Mapping[str, bytes] | None = None,
-) -> tuple[Model | None, float]:
-    """Return a member's model or a part of it, and the seconds that took.
+) -> Model | None:
+    """Return a member's model or a part of it.
 
     There is none if the member has not trained, or is blocked by the time it replies.
     """
     result = await rpc.call(peer, request, timeout_s, extensions=extensions)
-    return _model_in(result, rpc, peer), result.seconds
+    return _model_in(result, rpc, peer)
 
 
 def _model_in(result: RpcResult, rpc: Peers, peer: str) -> Model | None:

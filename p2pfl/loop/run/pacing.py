@@ -54,7 +54,7 @@ class Pacing:
         def can_send() -> bool:
             has_uncounted = quota is not None and quota.taken > run.progress.own.batches
             has_news = run.progress.unsent > 0 or has_uncounted
-            return has_news and not (run.handoff.is_in_flight or member.is_catching_up)
+            return has_news and not (run.handoff.is_in_flight or member.gossip.is_catching_up)
 
         while not is_ready():
             self._news.wait(lambda: is_ready() or can_send())

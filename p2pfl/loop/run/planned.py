@@ -183,10 +183,6 @@ class Lifecycle:
     def _settle(self, timeout_s: float) -> bool:
         return self.news.wait(lambda: self.run.member.is_settled, timeout_s)
 
-    @property
-    def _is_alone(self) -> bool:
-        return self.run.member.is_alone
-
     def load_agreed(self) -> None:
         """Put the model that the run has ended with into the script's."""
 
@@ -196,7 +192,7 @@ class Lifecycle:
 
         self._model, weights = self.news.ask(agreed)
         layout = self._weights.layout.digest
-        if not (self._is_alone and self.digest() == model_digest(layout, weights)):
+        if not (self.run.member.is_alone and self.digest() == model_digest(layout, weights)):
             self.own.model.load_common(weights)
         self._written, self.has_late_steps = self.own.fingerprint(), False
 
@@ -239,7 +235,7 @@ class Lifecycle:
             last_words += (
                 ". The seal is of the last model, not of the one that this script has loaded"
             )
-        elif sync and is_changed and not self._is_alone:
+        elif sync and is_changed and not self.run.member.is_alone:
             log.warning(
                 "the sealed model replaces what this program has changed after its last epoch; "
                 "make such changes after the swarm is closed"
@@ -268,11 +264,11 @@ class Lifecycle:
         if self._course.phase is MemberPhase.FAILED:
             return
         if sync and self._thread.is_running and self._course.has_begun:
-            if not member.is_catching_up and self._settle(SYNC_TIMEOUT_S):
+            if not member.gossip.is_catching_up and self._settle(SYNC_TIMEOUT_S):
                 with self.own.without_loaded(puts_back=False):
                     self.own.close(is_last=False, is_leaving=True)
                 self.news.wait(lambda: not member.handoff.is_in_flight, _PARTING_S)
-            if not self._is_alone:
+            if not self.run.member.is_alone:
                 self.own.reload()
         if self._course.has_begun:
             log.warning(

@@ -25,7 +25,7 @@ def epochs_of(
 
             learner.opacus.reseed_loader(loader)
             loader = whole_batches(loader)
-        return _capped(learner, plan_of_epochs(count, loader, at_least), at_most), loader
+        return capped_plan(learner, plan_of_epochs(count, loader, at_least), at_most), loader
     steps = learner.budget.config.steps
     if plan_of_epochs(count, range(1), at_least).epochs > steps:
         raise ConfigError(f"swarm.epochs: count is {count}, but privacy.steps is only {steps}")
@@ -36,7 +36,7 @@ def epochs_of(
             f"swarm.epochs: with privacy, the node draws the records for privacy.steps = {steps} "
             "steps, and a loader's length would tell the rows; leave out the loader"
         )
-    return _capped(learner, plan, at_most), batches
+    return capped_plan(learner, plan, at_most), batches
 
 
 def steps_of(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
@@ -48,15 +48,11 @@ def steps_of(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
                 f"{steps}; give both the same number"
             )
         plan = replace(private_plan(1, steps), is_by_steps=True)
-    return _capped(learner, plan, at_most)
+    return capped_plan(learner, plan, at_most)
 
 
-def trainer_plan(learner: LoopLearner, plan: Plan) -> Plan:
-    """Return a trainer's plan, which with Opacus has the same limit as that of a loop."""
-    return _capped(learner, plan, None)
-
-
-def _capped(learner: LoopLearner, plan: Plan, at_most: Any) -> Plan:
+def capped_plan(learner: LoopLearner, plan: Plan, at_most: Any = None) -> Plan:
+    """Return a plan with its limit; with privacy or Opacus, no step lies beyond the plan."""
     if learner.budget is None and learner.opacus is None:
         return plan if at_most is None else limited(plan, at_most)
     capped = limited(replace(plan, at_least=0), 1 if at_most is None else at_most)

@@ -25,7 +25,7 @@ from p2pfl.loop.background.start import IF_JOINT_RUN
 from p2pfl.loop.joining import join
 from p2pfl.loop.run.counter import Counter
 from p2pfl.loop.run.planning import classes_of, plan_of_epochs
-from p2pfl.loop.run.private_plans import trainer_plan
+from p2pfl.loop.run.private_plans import capped_plan
 from p2pfl.loop.run.together import Together
 from p2pfl.loop.trainer.plan import Timetable, TrainerPlan, largest_timetable
 from p2pfl.loop.trainer.scores import TrainerScores
@@ -114,7 +114,7 @@ class TrainerRun:
             )
         elif plan.decides_at:
             _, stated.pass_batches, stated.meets_every = plan.timetable
-        stated = trainer_plan(self.swarm._session.learner, stated)
+        stated = capped_plan(self.swarm._session.learner, stated)
         counter = self.swarm._session.begin_run(stated, wait_for)
         self.swarm._session.loop.counts_partial_batches = True
         # a run that neither the node nor its peers know begins where the trainers' checkpoints are

@@ -90,7 +90,7 @@ class Responder:
 
     Attributes:
         handlers: answer the features' requests, by type; without its handler one gets `Busy`.
-        describe: returns the node's public status.
+        status: returns the node's public status.
         teacher_for: returns the earlier model that a `Pull`'s extension asks for, if it is here.
         is_leaving: the node is shutting down and accepts no new exchanges.
     """
@@ -114,7 +114,7 @@ class Responder:
     handlers: Handlers
     recorder: Recorder
     clock: Clock
-    describe: Callable[[], dict[str, Any]]
+    status: Callable[[], dict[str, Any]]
     teacher_for: Callable[[bytes], Checkpoint | None]
     is_leaving: bool = False
     _arriving: Counter[str] = field(default_factory=Counter)
@@ -133,10 +133,6 @@ class Responder:
     def needs_whole_payload(self) -> bool:
         """True in robust mode, which measures a model's distance before mixing it."""
         return self.state.filter.needs_whole
-
-    def status(self) -> dict[str, Any]:
-        """Return the node's public status."""
-        return self.describe()
 
     def on_malformed(self, address: str, error: Exception, sender: str = "") -> None:
         """Count a malformed message against `address`, and against `sender` if it is known."""

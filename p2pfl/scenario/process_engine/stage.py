@@ -132,7 +132,7 @@ async def run_processes(
         raise first_exception(group) from None
     finally:
         guard.close()
-    if not stage.has_shared_updates:
+    if not stage.update_calls:  # which no journal records
         check_rules_worked([journal for node in stage.nodes for journal in node.journals])
     events = stage.count_events()
     if scenario.duration.settle_steps is not None:
@@ -231,7 +231,7 @@ class ProcessStage(Stage):
         ports = dict(zip(scenario.names, free_ports(scenario.nodes), strict=True))
         self._ports = ports
         self._network: FaultyNetwork | None = None
-        self._update_calls: list[tuple[float, int, int]] = []
+        self.update_calls: list[tuple[float, int, int]] = []
         if needs_network(scenario) or self.may_end:  # it also counts the calls for updates
             self._network = FaultyNetwork(folder / "network.npy", list(ports.values()))
             for rate in ("up_bytes_per_s", "down_bytes_per_s"):
@@ -452,7 +452,7 @@ class ProcessStage(Stage):
             next_s = self._scheduler.run(blocking=False)
             if self._network is not None:
                 calls = self._network.take_update_calls()
-                self._update_calls += [(self.now(), *ends) for ends in calls]
+                self.update_calls += [(self.now(), *ends) for ends in calls]
             await asyncio.sleep(TICK_S if next_s is None else min(next_s, TICK_S))
 
     async def begin(self, first: Sequence[int], announce: Callable[[str], None]) -> None:
@@ -706,11 +706,6 @@ class ProcessStage(Stage):
 
     # --- results ----------------------------------------------------------------------------------
 
-    @property
-    def has_shared_updates(self) -> bool:
-        """Whether nodes have called each other with updates, which no journal records."""
-        return bool(self._update_calls)
-
     def count_events(self) -> Recorder:
         """Count the events in the nodes' journals; call it after `end`."""
         shift = self._wall_zero - self._zero
@@ -719,7 +714,7 @@ class ProcessStage(Stage):
             for node in self.nodes
         ]
         events = from_journals(nodes, self._wall_zero, self._wall_zero + self._end, self._launched)
-        events.add_exchanges(self._update_calls)
+        events.add_exchanges(self.update_calls)
         return events
 
     def device_notes(self, events: Recorder) -> list[str]:

@@ -212,7 +212,8 @@ class GridBuilder:
         self._columns = [TextColumn() for _ in range(self.width)]
         self._numbers = array("q")
         self._first = at + 1
-        self._count = at + 1
+        self.rows_seen = at + 1
+        """The number of the source's last row that was added."""
         self._repeats = 0
         self._comments = 0
         self._gaps = 0
@@ -226,14 +227,9 @@ class GridBuilder:
             has_units and expected.keeps_doubtful_rows and len(head[at + 1]) == self.width
         )
         if has_units and not self._keeps_units:
-            self._count += 1
-            self._notes.append(units_note(self._row(self._count)))
-        self.add_rows(head[self._count :])
-
-    @property
-    def rows_seen(self) -> int:
-        """The number of the source's last row that was added."""
-        return self._count
+            self.rows_seen += 1
+            self._notes.append(units_note(self._row(self.rows_seen)))
+        self.add_rows(head[self.rows_seen :])
 
     def add_rows(self, rows: Iterable[Row]) -> None:
         """Add the next rows of the source, empty ones too.
@@ -243,20 +239,20 @@ class GridBuilder:
         """
         kept: list[Row] = []
         for row in rows:
-            self._count += 1
+            self.rows_seen += 1
             if not (row and row[0].strip()) and not "".join(row).strip():
                 self._open_gaps += 1
                 continue
             if self._open_gaps:
-                kept += self._close_gaps(self._count)
+                kept += self._close_gaps(self.rows_seen)
             if row == self._header_row:
                 self._repeats += 1
             elif len(row) == self.width and not self._footnotes and self.width > 1:
                 kept.append(row)
-                self._numbers.append(self._count)
+                self._numbers.append(self.rows_seen)
             elif (fitted := self._fitted(row)) is not None:
                 kept.append(fitted)
-                self._numbers.append(self._count)
+                self._numbers.append(self.rows_seen)
         self._append(map(JoinedPiece.of, zip(*kept, strict=True)))
 
     def add_pieces(self, pieces: Sequence[JoinedPiece]) -> bool:
@@ -275,8 +271,8 @@ class GridBuilder:
         if self._footnotes or self._open_gaps or may_repeat:
             return False
         rows = len(pieces[0])
-        self._numbers.frombytes((self._count + 1 + np.arange(rows, dtype=np.int64)).tobytes())
-        self._count += rows
+        self._numbers.frombytes((self.rows_seen + 1 + np.arange(rows, dtype=np.int64)).tobytes())
+        self.rows_seen += rows
         self._append(pieces)
         return True
 
@@ -320,7 +316,7 @@ class GridBuilder:
         return [[""]] * count
 
     def _append(self, pieces: Iterable[JoinedPiece]) -> None:
-        self._expected.check_size(self._count - self._first, 1)
+        self._expected.check_size(self.rows_seen - self._first, 1)
         self._expected.check_size(len(self._numbers), self.width)
         for column, piece in zip(self._columns, pieces, strict=False):
             column.append(piece)
@@ -336,17 +332,17 @@ class GridBuilder:
         allows_short = self._expected.allows_short_rows
         if len(row) < self._named and not allows_short and _is_remark(row):
             if len(self._footnotes) < HEAD_ROWS:
-                self._footnotes.append((self._count, row))
+                self._footnotes.append((self.rows_seen, row))
             return None
         if self._footnotes:
             raise self._ragged(*self._footnotes[0])
         if len(row) < self._named and not allows_short:
-            raise self._ragged(self._count, row)
+            raise self._ragged(self.rows_seen, row)
         if len(row) > self.width:
             # one empty cell too many may be the last one, pushed out by a decimal comma
             is_harmless = allows_short or self._separator != "," or len(row) == self._usual
             if filled(row[self.width :]) or not is_harmless:
-                raise self._ragged(self._count, row)
+                raise self._ragged(self.rows_seen, row)
         return [*row[: self.width], *[""] * (self.width - len(row))]
 
     def _ragged(self, number: int, row: Row) -> ConfigError:
