@@ -255,9 +255,8 @@ class CheckpointPace:
     def __init__(self, config: NodeConfig, size: int, now: float) -> None:
         self._least_s = config.checkpoint_every_s
         self._pause = CostPause(1 / (config.checkpoint_share or _USUAL_SHARE))
-        per_byte_s = _DAY_S / (config.checkpoint_bytes_per_day or USUAL_BYTES_PER_DAY)
-        self._per_byte_s = per_byte_s
-        weights_s = 4 * size * per_byte_s
+        self._per_byte_s = _DAY_S / (config.checkpoint_bytes_per_day or USUAL_BYTES_PER_DAY)
+        weights_s = 4 * size * self._per_byte_s
         # with momentum, drift correction, and the previous weights that they learn from
         terms = sum(map(bool, (config.momentum, config.corrects_drift)))
         whole_s = (2 + terms) * weights_s if terms else weights_s

@@ -78,6 +78,7 @@ class Membership:
         live, alive, verified: see `MemberTable`.
         kept, banned: the ids given to `keep` and to `ban`.
         overflowed_at: when the table last lacked room and had no dead member to evict.
+        on_ack: records a successful probe; the ack's header goes to `on_message`.
         on_nack: see `FailureDetector`.
         is_vouched_for: whether another member says that it hears from this one.
     """
@@ -108,6 +109,7 @@ class Membership:
         self._leaving = False
         self._join_budget_due, self._join_budget = -math.inf, JOINS_PER_INTERVAL
         self.live, self.alive, self.verified = members.live, members.alive, members.verified
+        self.on_ack = self._detector.on_ack
         self.on_nack = self._detector.on_nack
         self.is_vouched_for: Callable[[str], bool] = lambda _: False
 
@@ -185,11 +187,8 @@ class Membership:
     def ban(self, node: str, now: float) -> list[MemberChanged]:
         """Remove a member and ignore all further messages from it and rumours about it."""
         self.banned.add(node)
-        member = self._known.get(node)
-        if member is not None:
-            if member.status is not DEAD:
-                self._transition(member, DEAD, "denied", now)
-            self._forget(node)
+        if node in self._known:
+            self._evict(node, now, "denied")
         return self.changes()
 
     def unban(self, node: str) -> None:
@@ -244,10 +243,6 @@ class Membership:
         expiry = self._expiries[0][0] if self._expiries else math.inf
         self._expected_tick = self.due = min(self._detector.due(), expiry)
         return probes
-
-    def on_ack(self, target: str) -> None:
-        """Record a successful probe; the ack's header goes to `on_message`."""
-        self._detector.on_ack(target)
 
     def on_timeout(self, target: str, now: float, *, is_gone: bool = False) -> list[MemberChanged]:
         """Record a failed probe. Indirect probes also expire without this call.
@@ -500,9 +495,9 @@ class Membership:
     def _unkept_count(self) -> int:
         return len(self._known) - (len(self._known.keys() & self.kept) if self.kept else 0)
 
-    def _evict(self, node: str, now: float) -> None:
+    def _evict(self, node: str, now: float, reason: str = "made room") -> None:
         if self._known[node].status is not DEAD:
-            self._transition(self._known[node], DEAD, "made room", now)
+            self._transition(self._known[node], DEAD, reason, now)
         self._forget(node)
 
     def _forget(self, node: str) -> None:

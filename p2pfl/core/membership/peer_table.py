@@ -276,7 +276,7 @@ class PeerTable:
 
     def on_reply(self, reply: Packet) -> None:
         """A member has replied from its own address."""
-        self.reachability.on_reply(reply.sender)
+        self.reachability.forget(reply.sender)  # it can be connected to
         put_bounded(
             self.last_addresses, reply.sender, reply.address, self._limit, self._members.kept
         )

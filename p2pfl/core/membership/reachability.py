@@ -114,10 +114,6 @@ class Reachability:
         """A request to a member got no reply."""
         put_bounded(self._failures, peer, self._failures.get(peer, 0) + 1, self._limit)
 
-    def on_reply(self, peer: str) -> None:
-        """A member has replied, so it can be connected to."""
-        self.forget(peer)
-
     def on_call(self, packet: Packet, *, has_replied: bool, is_eager: bool) -> None:
         """A member has sent a request; dial it back if it may be outbound-only.
 

@@ -311,9 +311,10 @@ class DocumentStore:
 
     def _is_of_copy(self, own: Document) -> bool:
         """Whether a version that this node did not hold cannot be from an earlier start."""
-        incarnation = own.version >> _INCARNATION_BITS
         is_recent = own.published_at > self._started_at
-        return incarnation > self._incarnation or (incarnation == self._incarnation and is_recent)
+        return own.incarnation > self._incarnation or (
+            own.incarnation == self._incarnation and is_recent
+        )
 
     def _has_room(self, new: Document) -> bool:
         keys = {*self._whole, *self._arriving, (new.author, new.name)}

@@ -67,8 +67,11 @@ _DECLINED = b"with a key: start yours"
 """Part of the message with which a node that has a key rejects plain HTTP, in 0.1 too."""
 _STATUS_BEGINS = b'{"name":'
 _DETAIL_BYTES = 200
-_OUTCOMES: Mapping[type[PeerUnreachable], Outcome]
-_OUTCOMES = {PeerGone: "refused", PeerUntimely: "clock", PeerForeign: "foreign"}
+_OUTCOMES: Mapping[type[PeerUnreachable], Outcome] = {
+    PeerGone: "refused",
+    PeerUntimely: "clock",
+    PeerForeign: "foreign",
+}
 
 
 @dataclass(frozen=True, slots=True)

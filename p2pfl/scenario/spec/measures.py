@@ -62,8 +62,12 @@ class Measure(Table):
         return self
 
 
-_SIGNS: dict[str, Callable[[float, float], bool]]
-_SIGNS = {">=": operator.ge, "<=": operator.le, ">": operator.gt, "<": operator.lt}
+_SIGNS: dict[str, Callable[[float, float], bool]] = {
+    ">=": operator.ge,
+    "<=": operator.le,
+    ">": operator.gt,
+    "<": operator.lt,
+}
 
 
 class Bound(Table):
