@@ -153,17 +153,13 @@ def statement_bytes(swarm: str, statement: SignedDigest) -> bytes:
         statement.age,
         statement.digest,
     )
-    packed: bytes = msgpack.packb(("p2pfl-snapshot-1", *fields), use_bin_type=True)
-    return packed
+    return bytes(msgpack.packb(("p2pfl-snapshot-1", *fields)))
 
 
 def revocation_bytes(revocation: Revocation) -> bytes:
     """Return the bytes that the admission key signs; the key itself identifies the swarm."""
     # The label is signed: changing it would invalidate every existing revocation.
-    packed: bytes = msgpack.packb(
-        ("p2pfl-denial-1", revocation.node, revocation.at), use_bin_type=True
-    )
-    return packed
+    return bytes(msgpack.packb(("p2pfl-denial-1", revocation.node, revocation.at)))
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,7 +19,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from copy import deepcopy
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -105,7 +105,7 @@ class Swarm:
         self._unhealed: list[str] = []
         self._killed: list[str] = []
         self._trace: Trace | None = None
-        self._logged = {NO_REPORT}  # that matters only once a score is read
+        self._warn_once = cache(partial(log.warning, "swarm: %s"))
         self._unread = weakref.finalize(self, log.warning, "swarm: %s", _UNREAD)
 
     def __repr__(self) -> str:
@@ -278,9 +278,8 @@ class Swarm:
             self._played, self._trace = deepcopy(values), None
             self._trace = self._play(values)
             for note in (*failures(self._trace), *self._trace.notes):
-                if note not in self._logged:
-                    self._logged.add(note)
-                    log.warning("swarm: %s", note)
+                if note != NO_REPORT:  # that matters only once a score is read
+                    self._warn_once(note)
         for name, why in self._trace.deaths.items():
             raise AssertionError(f"{name} exited unexpectedly: {why}")
         for one in check_expectations(self._trace):

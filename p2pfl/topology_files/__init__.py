@@ -9,7 +9,7 @@ import difflib
 import logging
 import math
 from collections.abc import Mapping
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from os.path import isfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     import networkx as nx
 
 log = logging.getLogger(__name__)
+_warn_once = cache(partial(log.warning, "%s"))
 
 NODES_MAX = 100_000
 """Of a scenario. The reading of a graph file stops as soon as it links more."""
@@ -210,8 +211,3 @@ def has_weights(graph: nx.Graph) -> bool:
 def vertex_name(vertex: object) -> str:
     """Name a vertex for a rule, where a comma separates links; a grid's "(0, 1)" is "(0 1)"."""
     return str(vertex).replace(", ", " ")
-
-
-@cache
-def _warn_once(text: str) -> None:
-    log.warning("%s", text)

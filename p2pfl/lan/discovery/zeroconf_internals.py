@@ -13,11 +13,12 @@ import sys
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 
 from zeroconf import Zeroconf
 
 log = logging.getLogger(__name__)
+_warn_once = cache(partial(log.warning, "%s"))
 
 _SO_ATTACH_FILTER = 26
 _LOAD, _JUMP_IF_EQUAL, _RETURN, _INTERFACE_INDEX = 0x20, 0x15, 0x06, 0xFFFFF008
@@ -72,8 +73,3 @@ def _optional(purpose: str) -> Iterator[None]:
         _warn_once(f"mDNS cannot {purpose}: {error}; upgrade p2pfl, or install zeroconf 0.154")
     except OSError as error:
         _warn_once(f"mDNS cannot {purpose}: {error}; --no-mdns with --peer does without mDNS")
-
-
-@cache
-def _warn_once(text: str) -> None:
-    log.warning("%s", text)

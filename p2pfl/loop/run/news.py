@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Coroutine
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from p2pfl.epochs.rules.plan.phases import MemberPhase
@@ -32,7 +32,8 @@ class News:
         self._clock = thread.node.clock
         self._began_at = self._clock()
         self._due = math.inf
-        self._warned: set[str] = set()
+        self.warn_once = cache(_warn)
+        """Logs a warning, unless it has been given before."""
         self._has_company = False
 
     def on_begin(self) -> None:
@@ -111,12 +112,6 @@ class News:
 
         return self._thread.call(describe) or {"text": "", "outlook": ""}
 
-    def warn_once(self, text: str) -> None:
-        """Log a warning, unless it has been given before."""
-        if text not in self._warned:
-            self._warned.add(text)
-            log.warning("%s", printable(text))
-
     def alert(self, text: str) -> None:
         """Warn of a doubtful result, which neither `quiet` nor a log in a file may hide."""
         tell(f"warning: {text}")
@@ -127,3 +122,7 @@ class News:
         """Print a line, unless the script has asked for quiet."""
         if text and not self._quiet:
             tell(f"p2pfl: {printable(text)}")
+
+
+def _warn(text: str) -> None:
+    log.warning("%s", printable(text))
