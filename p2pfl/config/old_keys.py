@@ -81,8 +81,11 @@ _is_silent = ContextVar("is_silent", default=False)
 @contextmanager
 def silently() -> Iterator[None]:
     """Warn of nothing: for files that p2pfl itself wrote, which the user cannot mend."""
-    with _is_silent.set(True):
+    token = _is_silent.set(True)
+    try:
         yield
+    finally:
+        _is_silent.reset(token)
 
 
 def _warn(old: str, new: str | None) -> None:

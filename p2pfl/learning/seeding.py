@@ -94,14 +94,12 @@ class Generators:
         with changing_states:
             _displaced.append(_numpy.default_rng)
             _numpy.default_rng = _default_rng
+        token = _is_loading.set(True)
         try:
-            with (
-                _is_loading.set(True),
-                import_hook(self._find_torch),
-                self.in_use(with_devices=with_devices),
-            ):
+            with import_hook(self._find_torch), self.in_use(with_devices=with_devices):
                 yield
         finally:
+            _is_loading.reset(token)
             with changing_states:
                 _numpy.default_rng = _displaced.pop()
 

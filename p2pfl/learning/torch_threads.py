@@ -13,7 +13,8 @@ _undoing: ContextVar[ExitStack | None] = ContextVar("undoing", default=None)
 @contextmanager
 def torch_threads_restored() -> Iterator[None]:
     """Undo `set_torch_threads` after a block, at whose start torch may not have been imported."""
-    with ExitStack() as undoing, _undoing.set(undoing):
+    with ExitStack() as undoing:
+        undoing.callback(_undoing.reset, _undoing.set(undoing))
         yield
 
 

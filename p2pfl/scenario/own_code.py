@@ -73,8 +73,12 @@ def run_code(file: str | None) -> None:
         return
     if (path := task_file(file)) is None:
         raise ConfigError(f"code is '{file}': no such file")
-    with _IS_RUNNING.set(True), set_by(path), Generators(0).loading():
-        run_file(path)
+    token = _IS_RUNNING.set(True)
+    try:
+        with set_by(path), Generators(0).loading():
+            run_file(path)
+    finally:
+        _IS_RUNNING.reset(token)
 
 
 def is_running_code() -> bool:

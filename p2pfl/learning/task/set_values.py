@@ -26,9 +26,12 @@ _script: ContextVar[Path | None] = ContextVar("script", default=None)
 @contextmanager
 def set_by(script: Path) -> Iterator[None]:
     """Run a scenario's script, whose values hold for that scenario only."""
-    with _script.set(script):
-        forget_scripts()
+    token = _script.set(script)
+    forget_scripts()
+    try:
         yield
+    finally:
+        _script.reset(token)
 
 
 def forget_scripts() -> None:
