@@ -10,14 +10,10 @@ from tests.report.sealed import exported, seal_of, statement, trained_together
 
 
 class Analytics:
+    warnings = left_out = ()
+
     def gain(self, examples, predicted):
         return Gain(together=0.9, alone=0.9, margin=0.1)
-
-    def warnings(self):
-        return []
-
-    def left_out(self):
-        return []
 
 
 def test_the_report_names_the_backbone_its_limits_and_what_a_comparison_misses(tmp_path):
